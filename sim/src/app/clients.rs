@@ -204,10 +204,7 @@ impl Workload for KvWorkload {
             LastStep::Etcd => self.etcd.as_ref()?.waits_for(),
             LastStep::OutliveLeases => Some((
                 "leases do not end",
-                format!(
-                    "a client waits until all leases have ended, such as {}",
-                    self.model.now().some_leases()
-                ),
+                format!("a client waits until all leases have ended: {}", self.model.now().some_leases()),
             )),
             LastStep::Watch { revision } => {
                 Some(("a watch reports nothing", self.watches.behind(revision).join("\n  ")))

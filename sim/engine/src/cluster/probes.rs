@@ -126,9 +126,11 @@ pub(crate) fn current_node() -> Option<u8> {
     current
 }
 
-/// The host of the process that runs now, if that is an [`other_process`].
-pub(crate) fn current_other_host() -> Option<u8> {
-    OTHER_PROCESSES.with_borrow(|processes| Some(processes.get(&madsim::plugin::node())?.1))
+/// The host and the name of the process that runs now, if that is an [`other_process`].
+pub(crate) fn current_other_host() -> Option<(u8, String)> {
+    OTHER_PROCESSES.with_borrow(|processes| {
+        processes.get(&madsim::plugin::node()).map(|(_, host, name)| (*host, name.clone()))
+    })
 }
 
 /// Calls `visit` with the run and the node of the current process, if it is a node's.

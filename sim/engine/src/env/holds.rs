@@ -41,6 +41,8 @@ thread_local! {
 pub struct Hold {
     /// In a cluster of the operator, this is the number of the host.
     pub node: u8,
+    /// What the timeline calls it.
+    pub name: String,
     release: oneshot::Sender<()>,
 }
 
@@ -67,13 +69,15 @@ pub(super) fn is_step_awaited() -> bool {
 fn catch(step: &str) -> Option<Release> {
     AWAITED.with_borrow_mut(|slot| {
         let awaited = slot.as_mut().filter(|awaited| awaited.step == step)?;
-        let node = probes::current_node().or_else(probes::current_other_host)?;
+        let (node, name) = probes::current_node()
+            .map(|node| (node, format!("n{node}")))
+            .or_else(probes::current_other_host)?;
         if awaited.skips > 0 {
             awaited.skips -= 1;
             return None;
         }
         let (release, released) = oneshot::channel();
-        slot.take()?.caught.send(Hold { node, release }).ok()?;
+        slot.take()?.caught.send(Hold { node, name, release }).ok()?;
         Some(released)
     })
 }

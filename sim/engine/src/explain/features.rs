@@ -12,7 +12,8 @@ use crate::report::{Failure, Witness};
 const EVENTS_MAX: usize = 12;
 /// The same for the steps of an operator, whose clusters have no other events in the timeline.
 const OPERATOR_EVENTS_MAX: usize = 60;
-const OPERATOR_REPETITIONS_MAX: usize = 3;
+/// How many events of one kind are selected.
+const REPETITIONS_MAX: usize = 3;
 
 /// The start of the note with which a step of the operator begins.
 const OPERATOR_STEP: &str = "the operator's step";
@@ -22,7 +23,8 @@ const RACE: &str = "race: ";
 const WARNINGS_MAX: usize = 4;
 
 /// A word in the name of a rule or in its message, and the starts of the topics that belong to it.
-const FEATURES: [(&str, &[&str]); 4] = [
+const FEATURES: [(&str, &[&str]); 5] = [
+    ("full", &["raft::node::storage"]),
     ("lease", &["leases/", "kv::server::tasks::lease", "kv::server::service::lease"]),
     ("read", &["reads/"]),
     ("timer", &["raft::machine"]),
@@ -42,7 +44,7 @@ const NOTES: [(&str, &[&str]); 3] = [
         ],
     ),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
-    ("storage", &["copied the store", "loaded a snapshot", "opened the store"]),
+    ("storage", &["copied the store", "loaded a snapshot", "opened the store", "killed: "]),
 ];
 
 /// A wrong answer of the store may come from the index that its start has loaded.
@@ -63,7 +65,7 @@ const OF_OPERATOR: &[&str] = &[
 pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {
     let before = Before(&timeline.records[..violation]);
     if let Some(step) = before.0.iter().rposition(|record| record.text.starts_with(OPERATOR_STEP)) {
-        let mut events = before.last_varied(OPERATOR_EVENTS_MAX, OPERATOR_REPETITIONS_MAX, |it| {
+        let mut events = before.last_varied(OPERATOR_EVENTS_MAX, REPETITIONS_MAX, |it| {
             it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
         });
         events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
@@ -87,6 +89,8 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     // The harm of an earlier race may show much later.
     events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && it.text.contains(" is held ")));
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
+    // A discard can remove the copy that another node needs.
+    events.extend(before.last(REPETITIONS_MAX, |it| has_topic(it, &["apply/state-discarded"])));
     // The reason of a stop is the node's own text, in which "read" means another thing.
     let text = failure.to_string();
     let first_line = text.lines().next().unwrap_or_default();
@@ -94,7 +98,9 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     let subject = format!("{first_line} {}", failure.reason.as_deref().unwrap_or_default());
     let mentions = |start: &str| subject.split_whitespace().any(|word| word.starts_with(start));
     for (_, topics) in FEATURES.iter().filter(|(word, _)| mentions(word)) {
-        events.extend(before.last(EVENTS_MAX, |it| has_topic(it, topics) && is_involved(it)));
+        events.extend(
+            before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, topics) && is_involved(it)),
+        );
     }
     for (_, words) in NOTES.iter().filter(|(word, _)| mentions(word)) {
         let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));

@@ -44,6 +44,7 @@ const DAY_NS: u64 = 86_400_000_000_000;
 
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Plan {
     /// [`FORMAT`].
     pub format: u32,
@@ -206,6 +207,9 @@ impl Plan {
             if let Some(id) = fault.nodes().iter().find(|id| unknown(id)) {
                 return Err(format!("fault {number} names node {id} of {machines}"));
             }
+        }
+        if self.scenario.operator && self.scenario.harsh {
+            return Err("a run cannot be both harsh and that of an operator".to_owned());
         }
         if !self.races.is_empty() && (self.scenario.operator || self.scenario.harsh) {
             return Err("harsh runs and those of an operator cannot have races".to_owned());

@@ -43,7 +43,7 @@ impl SideRace {
             hold = &mut self.caught => hold.expect("only one step is awaited at a time"),
             () = self.context.time.sleep(within_ns) => return None,
         };
-        self.context.note(&format!("race: a member is held at the step {}", self.step));
+        self.context.note(&format!("race: {} is held at the step {}", hold.name, self.step));
         Some(hold)
     }
 
@@ -52,6 +52,8 @@ impl SideRace {
         if is_complete {
             self.context.note(&format!("race: the event {} is complete", rival.name()));
             self.context.invariants.rules().side_pairs.insert(pair_name(self.step, rival));
+        } else {
+            self.context.note(&format!("race: the event {} did not complete during the hold", rival.name()));
         }
     }
 }

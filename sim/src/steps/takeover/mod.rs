@@ -160,7 +160,12 @@ impl Operator {
         OLD.for_each(|host| self.sites.start(host));
         self.until(KEEPS, async |this| match this.report(NEW).await? {
             report if report.phase == "stranded" => Ok(()),
-            report => Err(format!("it goes on: {report:?}")),
+            report => Err(format!(
+                "it is still {} at revision {}: {}",
+                report.phase,
+                report.revision,
+                report.problems.join("; ")
+            )),
         })
         .await
     }
@@ -285,10 +290,10 @@ impl Operator {
             .await
             .map_err(|it| it.to_string())?;
         self.note(&format!(
-            "{action:?} in turn {turn}: {:?} after {} ms, {:?}",
+            "{action:?} in turn {turn}: {:?} after {} ms: {}",
             response.outcome(),
             response.pause_ms,
-            response.lines.first()
+            response.lines.first().map_or("", String::as_str)
         ));
         Ok(response)
     }
@@ -631,7 +636,15 @@ async fn disturb(sites: Sites, site: Range<usize>, mut random: Random) {
         let host =
             sites.leader(site.clone()).filter(|_| random.chance(400)).unwrap_or_else(|| random.range(ALL));
         let (others, fault) = (random.pick(&[OLD, NEW, ALL, 0..CLIENTS + 1]).clone(), random.below(5));
-        sites.context.note(&format!("fault {fault} hits {}, towards the hosts {others:?}", name(host)));
+        let names = Vec::from_iter(others.clone().filter(|other| *other != host).map(name)).join(", ");
+        let what = match fault {
+            0 => "stops".to_owned(),
+            1 => "is paused".to_owned(),
+            2 => format!("loses its connections to {names}"),
+            3 => format!("hears nothing from {names}"),
+            _ => format!("is cut off from {names}"),
+        };
+        sites.context.note(&format!("fault: {} {what}", name(host)));
         match fault {
             0 => sites.stop(host),
             1 => sites.set_paused(host, true),

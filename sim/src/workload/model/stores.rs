@@ -174,7 +174,8 @@ impl Replay {
     /// A few of the leases that exist, for a report.
     pub fn some_leases(&self) -> String {
         let Point { state, unnamed_leases, .. } = &self.points[self.end()];
-        format!("{:x?}, and {unnamed_leases} without keys", Vec::from_iter(state.leases.iter().take(4)))
+        let named = state.leases.iter().take(4).map(|lease| format!("{lease:x?}"));
+        Vec::from_iter(named.chain([format!("{unnamed_leases} that never had a key")])).join(", ")
     }
 
     /// The failure, with the last operations up to an entry.

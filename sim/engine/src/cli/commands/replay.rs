@@ -67,6 +67,12 @@ pub fn run(arguments: &Arguments) -> Ended {
             println!("written: {}", path.display());
         }
     }
+    if let Some(mutant) = &plan.mutant
+        && failure.is_none()
+        && !run.options.ignore_mutant
+    {
+        println!("\nthe planted bug {mutant:?} has not shown: its name is misspelt, or the plan is stale");
+    }
     match &failure {
         None => println!("\npassed"),
         Some(failure) => println!("\nFAILED: {failure}"),

@@ -244,7 +244,9 @@ function heading() {
   $("run").textContent = /^\d+$/.test(data.run) ? `seed ${data.run}` : data.run;
   const nodes = data.lanes.filter((_, at) => isNode(at)).length;
   const seconds = ((end - begin) / 1000).toFixed(1), many = count.toLocaleString("en");
-  $("figures").textContent = `${nodes} nodes · ${data.operations.length} operations · ${data.faults.length} faults · ${many} events · ${seconds} s`;
+  const counts = nodes === 0 ? "an operator's clusters, in the list only"
+    : `${nodes} nodes · ${data.operations.length} operations · ${data.faults.length} faults`;
+  $("figures").textContent = `${counts} · ${many} events · ${seconds} s`;
   $("figures").title = data.reproduce;
   if (!data.rule) return;
   $("verdict").hidden = false;
