@@ -110,7 +110,11 @@ impl Simulation {
     async fn lacks_entries(&self, leader: u8, follower: u8) -> bool {
         let Some(status) = self.status_of(leader).await else { return false };
         let peer = status.peers.iter().find(|peer| peer.id == NodeId(u64::from(follower)));
-        peer.is_some_and(|peer| peer.state != ProgressState::Replicate && peer.matched < status.commit)
+        peer.is_some_and(|peer| {
+            // With nothing on its way, the leader is still reading the entries from its disk.
+            let is_supplied = peer.state == ProgressState::Replicate && peer.inflight_messages > 0;
+            peer.matched < status.commit && !is_supplied
+        })
     }
 
     /// Whether entries are on their way to this follower, and one message can be slower than the four that commit an entry and tell of it.
