@@ -192,14 +192,27 @@ impl Changing {
         .await
     }
 
-    /// Waits until `id` has caught up (§4.2.1).
+    /// Waits until `id` has caught up (§4.2.1), and has loaded its state.
     pub(super) async fn wait_for_log(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
+        let began = RealClock.now();
         let mut rounds = Rounds::default();
-        self.wait(id, wait, |view| {
+        let mut has_log = |view: &View| {
             let quick = rounds.is_quick(view.matched(id), view.leader.last, RealClock.now());
             quick && view.membership.is_settled() && view.health().members.contains_key(&id)
-        })
-        .await
+        };
+        let time_left = || wait.saturating_sub(RealClock.now().since(began));
+        while let Some(view) = self.wait(id, time_left(), &mut has_log).await? {
+            let reports = view.collect_reports(&self.global).await.unwrap_or_default();
+            let is_loading = reports
+                .get(&id)
+                .is_some_and(|it| it.has(Obstacle::StateBehind) && !it.has(Obstacle::ShortOfSpace));
+            // The check of the change decides whether the majority needs this member.
+            if !is_loading || time_left().is_zero() {
+                return Ok(Some(view));
+            }
+            clock::sleep(&RealClock, POLL_INTERVAL).await;
+        }
+        Ok(None)
     }
 
     /// Prints what was done.

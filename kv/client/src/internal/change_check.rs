@@ -3,6 +3,9 @@
 //! A majority of the new voters must answer, and be able to store writes. Heartbeats do not
 //! show who answers, because a member that has just crashed still counts for an election timeout. So the check commits an empty entry,
 //! and counts the members that replicate it.
+//!
+//! A learner has caught up as soon as its snapshot is on its disk, but does not know yet how much space that leaves. So if the new
+//! majority needs it, it counts only once it has loaded its state, and has had time to measure its disk.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use raft::clock::{self, Clock};
 use raft::core::{Change, Configuration, NodeId, Reason};
 
 use super::cluster_health::{ClusterHealth, Reports, blank_reports};
-use super::health::Health;
+use super::health::{Health, Obstacle};
 use crate::client::{Client, ClientError, ClientReason};
 use crate::dry_run::{Danger, DryRun};
 use crate::wire::{NodeReport, ServerReason};
@@ -19,6 +22,8 @@ use crate::wire::{NodeReport, ServerReason};
 /// How long members may take to replicate the entry, and the pause between two looks.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
+/// A member measures its free space at least every half second.
+const MEASURED_AFTER: Duration = Duration::from_millis(700);
 
 /// Returns why `changes` would stop the cluster now, if they would.
 ///
@@ -38,6 +43,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
     if !without_answers.changes_voters() || without_answers.after.voters.is_empty() {
         return Ok(None);
     }
+    let promoted = &without_answers.after.voters & &configuration.learners;
     let added = without_answers.after.voters.into_iter().filter(|id| !configuration.contains(*id));
     let added: Vec<NodeId> = added.collect();
     match mark.await.map(drop).as_ref().map_err(ClientError::reason) {
@@ -47,6 +53,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         Err(reason) => return Err(ClientError::NotDone(reason.clone())),
     }
     let deadline = clock.now() + WAIT_MAX;
+    let mut measured_at = clock.now() + MEASURED_AFTER;
     let mut first_commit = None;
     loop {
         let (leader, reports) = observe().await?;
@@ -58,6 +65,15 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
 
         let mut health = ClusterHealth::of(Some(&leader), reports.unwrap_or_else(|| blank_reports(&leader)));
         health.members.extend(added.iter().map(|id| (*id, Health::default())));
+        let is_loading = |id| health.members.get(id).is_some_and(|it| it.has(Obstacle::StateBehind));
+        if promoted.iter().any(is_loading) {
+            measured_at = clock.now() + MEASURED_AFTER;
+        }
+        if clock.now() < measured_at && !raft::mutant!("learner-unmeasured") {
+            for id in &promoted {
+                health.members.entry(*id).and_modify(|it| it.add_if(true, Obstacle::ShortOfSpace));
+            }
+        }
         let danger = health.danger(configuration, changes, &confirmed);
         if danger.is_none() || clock.now() >= deadline {
             return Ok(danger);

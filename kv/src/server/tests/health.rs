@@ -2,14 +2,14 @@
 
 use futures_util::future::join_all;
 use raft::clock::{Clock, RealClock};
-use raft::core::Change;
+use raft::core::{Change, Configuration, Space};
 use testkit::faulty_disk::FaultyDisk;
 
 use super::*;
 use crate::dry_run::Danger;
 use crate::internal::cluster_health::ClusterHealth;
 use crate::internal::health::Obstacle;
-use crate::internal::{health_reports, own_health};
+use crate::internal::{change_check, health_reports, own_health};
 
 const THIRD: NodeId = NodeId(3);
 
@@ -106,5 +106,31 @@ fn beside_a_full_voter_only_that_one_can_be_removed() {
         let danger = Danger::NoQuorumAfter { silent: [THIRD].into() };
         assert_eq!(refused, Err(MemberChangeError::Unhealthy(danger)));
         api.cluster().change_members(vec![Change::Remove(THIRD)]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_learner_that_the_majority_needs_first_measures_its_disk() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = start(dir.path(), |_, _| {}).await;
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+        let mut leader = api(&nodes[0]).monitor().leader_status().await.unwrap();
+        leader.peers.iter_mut().for_each(|peer| peer.matched = leader.commit);
+        let old = NodeId(leader.id);
+        let new = NodeId(leader.peers[0].id);
+        let members = Configuration { learners: [new].into(), ..Configuration::of_voters([old]) };
+        let replacement = [Change::Remove(old), Change::Promote(new)];
+        for (measured, is_refused) in [(Space::Low, true), (Space::Ample, false)] {
+            // The first report is from before its snapshot.
+            let space = std::cell::Cell::new(Space::Ample);
+            let observe = || {
+                let mut leader = leader.clone();
+                leader.peers[0].space = space.replace(measured);
+                std::future::ready(Ok((leader, None)))
+            };
+            let checked = change_check::danger(&members, &replacement, &RealClock, async { Ok(()) }, observe);
+            assert_eq!(checked.await.unwrap().is_some(), is_refused);
+        }
     });
 }
