@@ -174,6 +174,10 @@ impl Client {
         let _ = self.call(kv.txn(txn)).await;
         for _ in 0..self.random.below(8) {
             self.pause(ttl * SECOND / 3).await;
+            // The operator is about to put the source back to a backup, which has no such lease.
+            if self.is_over.load(Ordering::Relaxed) {
+                break;
+            }
             let (sent_ns, mut leases) = (self.now_ns(), LeaseClient::new(self.channel()));
             let renewal = async {
                 let mut answers = leases
