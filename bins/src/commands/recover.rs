@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::RecoverArgs;
-use crate::commands::temporary::{exit_at_panic, temporary_dir};
+use crate::commands::temporary::{exit_at_panic, remove_abandoned, temporary_dir};
 use crate::failure::{Failure, NOT_DONE};
 use crate::net::{NodeNet, PeerNet};
 use crate::output::json::{damaged_version, json_id};
@@ -78,12 +78,14 @@ pub(crate) fn dir_to_recover(
 
 /// A directory in `TMPDIR` for a temporary store of this size, if that is needed and helps.
 fn room_elsewhere(data_dir: &Path, store_bytes: u64, warn: fn(&str)) -> Option<TempDir> {
+    let parent = std::env::temp_dir();
+    // The copy of an attempt that was killed may take the room for this one.
+    remove_abandoned(&parent);
     // The new state is about as large as the store. The margin is for the entries that are only in the log.
     let needed_bytes = store_bytes + store_bytes / 4;
     if RealDisk.free_bytes(data_dir).ok()? >= 2 * needed_bytes {
         return None;
     }
-    let parent = std::env::temp_dir();
     let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
     let has_room = device(&parent) != device(data_dir)
         && RealDisk.free_bytes(&parent).is_ok_and(|free| free >= needed_bytes);
@@ -91,7 +93,7 @@ fn room_elsewhere(data_dir: &Path, store_bytes: u64, warn: fn(&str)) -> Option<T
         return Some(dir);
     }
     warn(&format!(
-        "disk space is short, but the temporary store stays in {}: TMPDIR ({}) is no writable directory with {} MiB free on another disk",
+        "disk space is short, but a recovery would keep its temporary store in {}: TMPDIR ({}) is no writable directory with {} MiB free on another disk",
         data_dir.display(),
         parent.display(),
         needed_bytes.div_ceil(1 << 20)

@@ -32,7 +32,7 @@ pub(crate) fn temporary_dir(parent: &Path) -> Result<TempDir, Failure> {
 }
 
 /// Removes the copies that killed processes of this user have left. Nothing depends on that, so errors are ignored.
-fn remove_abandoned(parent: &Path) {
+pub(crate) fn remove_abandoned(parent: &Path) {
     let user = rustix::process::geteuid().as_raw();
     for name in RealDisk.list(parent).unwrap_or_default().iter().filter(|name| name.starts_with(PREFIX)) {
         let path = parent.join(name);
