@@ -200,6 +200,7 @@ impl Changing {
             let quick = rounds.is_quick(view.matched(id), view.leader.last, RealClock.now());
             quick && view.membership.is_settled() && view.health().members.contains_key(&id)
         };
+        let mut has_explained = false;
         let time_left = || wait.saturating_sub(RealClock.now().since(began));
         while let Some(view) = self.wait(id, time_left(), &mut has_log).await? {
             let reports = view.collect_reports(&self.global).await.unwrap_or_default();
@@ -209,6 +210,10 @@ impl Changing {
             // The check of the change decides whether the majority needs this member.
             if !is_loading || time_left().is_zero() {
                 return Ok(Some(view));
+            }
+            if !has_explained {
+                has_explained = true;
+                eprintln!("node {} has the log, and is loading its snapshot", id.0);
             }
             clock::sleep(&RealClock, POLL_INTERVAL).await;
         }

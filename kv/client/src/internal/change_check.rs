@@ -5,7 +5,8 @@
 //! and counts the members that replicate it.
 //!
 //! A learner has caught up as soon as its snapshot is on its disk, but does not know yet how much space that leaves. So if the new
-//! majority needs it, it counts only once it has loaded its state, and has had time to measure its disk.
+//! majority needs it, it counts only once it has loaded its state, and has had time to measure its disk. Only the members' reports
+//! show a load, so a caller without them just waits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,17 +66,21 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
 
         let mut health = ClusterHealth::of(Some(&leader), reports.unwrap_or_else(|| blank_reports(&leader)));
         health.members.extend(added.iter().map(|id| (*id, Health::default())));
-        let is_loading = |id| health.members.get(id).is_some_and(|it| it.has(Obstacle::StateBehind));
-        if promoted.iter().any(is_loading) {
+        let may_load = |it: &Health| it.has(Obstacle::StateBehind) || it.has(Obstacle::Unknown);
+        let is_loading = promoted.iter().filter_map(|id| health.members.get(id)).any(may_load);
+        if is_loading {
             measured_at = clock.now() + MEASURED_AFTER;
         }
-        if clock.now() < measured_at && !raft::mutant!("learner-unmeasured") {
+        let is_unmeasured = clock.now() < measured_at && !raft::mutant!("learner-unmeasured");
+        if is_unmeasured {
+            // Until then, the change must be safe even if their disks are full.
             for id in &promoted {
                 health.members.entry(*id).and_modify(|it| it.add_if(true, Obstacle::ShortOfSpace));
             }
         }
         let danger = health.danger(configuration, changes, &confirmed);
-        if danger.is_none() || clock.now() >= deadline {
+        let is_about_to_know = is_unmeasured && !is_loading;
+        if danger.is_none() || (clock.now() >= deadline && !is_about_to_know) {
             return Ok(danger);
         }
         clock::sleep(clock, PAUSE).await;
