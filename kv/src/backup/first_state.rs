@@ -123,7 +123,7 @@ impl FirstState {
         let (file, rows) = (std::mem::take(&mut self.file), std::mem::take(&mut self.rows));
         (self.row_bytes, self.files) = (0, self.files + 1);
         // If it is left over, the next attempt removes it like any temporary file of a snapshot.
-        let path = self.dir.join(format!("values-{}.tmp", self.files));
+        let path = self.dir.join(format!("{}{}.tmp", raft::datadir::RESTORED_FILE_PREFIX, self.files));
         let write = || {
             let out = self.disk.open(&path, OpenMode::CreateNew)?;
             out.write_at(&file.records, 0)?;

@@ -87,7 +87,7 @@ fn newest_snapshots(disk: &SharedDisk, dir: &Path) -> io::Result<Vec<PathBuf>> {
 fn is_snapshot(name: &str) -> bool {
     let is_number =
         |digits: &str| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let numbers = name.strip_suffix(".snap").and_then(|name| name.split_once('-'));
+    let numbers = name.strip_suffix(datadir::SNAPSHOT_SUFFIX).and_then(|name| name.split_once('-'));
     numbers.is_some_and(|(index, term)| is_number(index) && is_number(term))
 }
 
@@ -317,7 +317,10 @@ impl Files {
     fn remove_snapshots(&self) -> io::Result<()> {
         let (disk, dir) = (self.disk.as_ref(), self.dir.join(datadir::SNAPSHOTS));
         if !disk.exists(&dir)?
-            || disk.list(&dir)?.iter().all(|name| is_snapshot(name) || name.ends_with(".tmp"))
+            || disk
+                .list(&dir)?
+                .iter()
+                .all(|name| is_snapshot(name) || name.ends_with(datadir::SNAPSHOT_STAGED_SUFFIX))
         {
             return remove::tree(disk, &dir, Replacement::Snapshot);
         }

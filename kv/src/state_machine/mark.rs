@@ -70,7 +70,7 @@ pub(crate) fn check_formats(
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(StoreError::io(format!("list {}", snapshots.display()), error)),
     };
-    for name in names.iter().filter(|name| name.ends_with(".snap")) {
+    for name in names.iter().filter(|name| name.ends_with(raft::datadir::SNAPSHOT_SUFFIX)) {
         let path = snapshots.join(name);
         // The node reports a file that cannot be opened.
         let Ok((_, mut state)) = open_backup(disk, &path) else { continue };

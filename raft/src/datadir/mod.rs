@@ -1,7 +1,7 @@
 //! The data directory of a member: the name of every file, how a small file is replaced, and how any file is removed.
 //!
 //! - [`ENTRIES`] lists each name with its owner and its [`Content`], which says what is lost without it. A new file gets its line in
-//!   `names.rs`. The manual's table is generated from there, and `cargo xtask tidy` refuses names that are spelled out elsewhere.
+//!   `names.rs`. The manual's table is generated from there, and `cargo xtask tidy` refuses a literal name in a `join` elsewhere.
 //! - [`replace`] changes a small file so that a crash leaves either the old or the new one.
 //! - [`remove`] is the only code that removes files. Its caller says what has their data now.
 

@@ -83,7 +83,7 @@ names! {
     SNAPSHOTS = "snapshots", "{}/", "snapshots", Data;
     /// A snapshot.
     SNAPSHOT_SUFFIX = ".snap", "snapshots/*{}", "snapshots", Data;
-    /// A snapshot that is being written or received. Its name has a number, and that of the last link that existed before it.
+    /// A snapshot that is being written or received. Its name tells a start which links belong to it.
     SNAPSHOT_STAGED_SUFFIX = ".tmp", "snapshots/*{}", "snapshots", Record;
     /// A snapshot of a state that differs from the majority's. It is never loaded.
     SNAPSHOT_WRONG_SUFFIX = ".wrong", "snapshots/*{}", "snapshots", Data;
@@ -131,6 +131,8 @@ names! {
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
     /// The values of a backup in format 1, while they are sorted.
     RESTORED_VALUES = "values.tmp", "restore/{}", "recovery", Temporary;
+    /// A new value file of a restored state, until its snapshot has it.
+    RESTORED_FILE_PREFIX = "values-", "restore/{}N.tmp", "recovery", Temporary;
     /// The last start was asked to recover, so the next one ignores that request.
     FORCED = "FORCED", "{}", "recovery", Record;
 
@@ -138,7 +140,7 @@ names! {
     CONFLICT = "CONFLICT", "{}", "node", Record;
     /// The next `CONFLICT`.
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "node", Temporary;
-    /// The quarantined files of a removed member. A later quarantine in the same cluster replaces them.
+    /// The quarantined files of a removed member. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
     QUARANTINE_PREFIX = "removed-", "{}ID/", "self-healing", Data;
     /// Quarantined files, until all of them are moved.
     QUARANTINE_BEGUN = "removed.new", "{}/", "self-healing", Data;
@@ -180,5 +182,5 @@ pub(crate) const DATA_FOLDERS: [&str; 3] = [LOGS, SNAPSHOTS, STORE];
 pub(crate) const QUARANTINED: [&str; 9] =
     [LOGS, SNAPSHOTS, STORE, RESTORE, HISTORY, HISTORY_COPY, CONFLICT, IDENTITY_COPY, IDENTITY];
 
-/// The folders that a recovery or a restore empties. In `snapshots`, it removes only the member's own files.
+/// The folders that a recovery or a restore empties, except for `store/remains`. In `snapshots`, it removes only the member's own files.
 pub const EMPTIED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];

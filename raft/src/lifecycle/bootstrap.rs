@@ -1,6 +1,6 @@
 //! What a member without a cluster does: its disk is empty, or has only a restored backup.
 //!
-//! An empty disk looks the same on the first day and after it was replaced. So the member joins if any cluster answers, and bootstraps
+//! An empty disk looks the same on the first day and after it was replaced. So an empty member joins if any cluster answers, and bootstraps
 //! one only if nothing suggests that one exists. A wrong bootstrap is a split brain: clients would write to a second, empty cluster.
 
 use super::split_brain::by_cluster;
@@ -33,6 +33,7 @@ impl LifeCycle {
         }
     }
 
+    /// Joining would drop the backup, so that is left to the operator.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
         self.has_met_claim |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
         self.remember_clusters(view);

@@ -10,10 +10,13 @@
 //!
 //! | the member has | its rules | in short |
 //! |---|---|---|
-//! | an empty disk, or a backup | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
+//! | a restored backup | `bootstrap` | It never joins. It bootstraps, unless it has restored by itself and a cluster has appeared. |
+//! | an empty disk | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
 //! | data | `with_data` | It quarantines its files only if a cluster has all of its writes. Once halted ([`Hold`]), it stays so. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster stops. |
 //! | an order to recover | `preflight` | It is refused beside a majority. Of several such members, the most up-to-date goes on. |
+//!
+//! To bootstrap is [`Step::Form`], and to quarantine [`Step::SetAside`]. [`Step::Stop`] halts, and [`Step::Stay`] keeps a member halted.
 //!
 //! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rules exhaustively.
 

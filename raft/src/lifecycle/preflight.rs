@@ -67,7 +67,7 @@ impl LifeCycle {
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
     }
 
-    /// A claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because
+    /// A forced claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because
     /// the majority needs them. So this one keeps answering until the others have had time to meet it.
     fn refuse(&self, objection: Objection) -> Step {
         if self.has_met_claim && !self.is_quiet() {

@@ -6,8 +6,8 @@ use super::{Cause, Conflict, Sight, Standing, View};
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 
-/// A member that has bootstrapped alone may still be the only voter, and acknowledges writes as soon as it runs. So it checks
-/// before it starts. Other members check while they run.
+/// A member that has bootstrapped alone may still be the only voter, and acknowledges writes as soon as it runs. So it looks for a
+/// [`second_cluster`] before it starts. Other members look for one while they run.
 pub(super) fn before_start(own: &Standing, view: &View) -> Option<Conflict> {
     let needless = needless_recovery(own, view);
     if needless.is_none() && own.has_founded_alone { second_cluster(own, view) } else { needless }
@@ -22,7 +22,7 @@ pub(super) fn second_cluster(own: &Standing, view: &View) -> Option<Conflict> {
 }
 
 /// The operator has recovered a cluster that still has its majority. The recovered member would stop that cluster as soon as it
-/// runs. So it does not start if it has never run, or if its own cluster is no larger.
+/// runs. So it does not start if it has never run, or if it was the founder and its cluster is no larger.
 fn needless_recovery(own: &Standing, view: &View) -> Option<Conflict> {
     let (cluster, nodes) =
         other_working_clusters(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;

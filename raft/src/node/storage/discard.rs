@@ -10,6 +10,7 @@
 //! 1. It has lacked space for [`PATIENCE_TICKS`], in which it has completed no snapshot, and has received or loaded none.
 //! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
 //!    Each has lately read its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last copy.
+//!    That snapshot has what the member had committed when it asked. Values of the seconds since were just written, and are not read.
 //! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
