@@ -14,6 +14,8 @@ const RACES: usize = 10;
 const SNAPSHOT_STEP_NS_MAX: u64 = 20_000_000;
 /// How many of 1,000 races have each rival that can be combined with others.
 const RIVAL_PER_MILLE: u32 = 550;
+/// Each event that ends the job is in one of so many races.
+const RACES_PER_ENDING: u64 = 8;
 /// In how many of 1,000 races the events come in a random order.
 const SHUFFLED_PER_MILLE: u32 = 300;
 
@@ -144,6 +146,10 @@ pub(super) fn races(seed: u64, scenario: &Scenario) -> Vec<Race> {
     }
     let mut all: Vec<&str> = steps().filter(|step| side_rivals(step).is_none()).collect();
     random.shuffle(&mut all);
+    // Only some runs have clients that can open such a stream, so each run tries one.
+    if let Some(stream) = all.iter().rposition(|step| checks_each_part(step)) {
+        all.swap(RACES - 1, stream);
+    }
     all.into_iter().take(RACES).map(|step| draw(step, &mut random)).collect()
 }
 
@@ -155,11 +161,13 @@ fn draw(step: &str, random: &mut Random) -> Race {
     if random.chance(SHUFFLED_PER_MILLE) {
         random.shuffle(&mut rivals);
     }
+    // An event that ends the job comes last. It hides what the job would have done after the others, so it is rare.
+    let mut endings = vec![Rival::Restart, Rival::Shutdown];
     if checks_each_part(step) {
-        // Authentication would lock out the clients of later events.
-        rivals.sort_by_key(|rival| *rival == Rival::Users);
+        rivals.retain(|rival| *rival != Rival::Users);
+        endings.push(Rival::Users);
     }
-    rivals.extend(*random.pick(&[None, None, Some(Rival::Restart), Some(Rival::Shutdown)]));
+    rivals.extend(endings.get(random.below(RACES_PER_ENDING) as usize));
     let skips = *random.pick(&[0, 0, 0, 1, 2, 4]);
     Race { step: step.to_owned(), skips, rivals, seed: random.next_u64() }
 }
