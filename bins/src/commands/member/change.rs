@@ -220,6 +220,24 @@ impl Changing {
         Ok(None)
     }
 
+    /// The forecast has taken `new` for healthy. Only after its snapshot does it know whether its disk is large enough.
+    pub(super) async fn expect_space_of_successor(&self, old: NodeId, new: NodeId) -> Result<(), Failure> {
+        if self.force {
+            return Ok(());
+        }
+        clock::sleep(&RealClock, kv::internal::change_check::MEASURED_AFTER).await;
+        let Ok(view) = View::of(&self.client).await else { return Ok(()) };
+        let health = view.health();
+        let is_short = |id| health.members.get(&id).map(|it| it.has(Obstacle::ShortOfSpace));
+        if is_short(new) == Some(true) && is_short(old) == Some(false) {
+            return Err(Failure::NotDone(format!(
+                "refused: node {} is short of disk space, and member {} is not; give it more, and run the command again (--force skips this check)",
+                new.0, old.0
+            )));
+        }
+        Ok(())
+    }
+
     /// Prints what was done.
     pub(super) async fn print_done(&self, text: &str) -> Result<(), Failure> {
         if !self.global.json {

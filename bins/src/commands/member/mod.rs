@@ -247,6 +247,7 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
             None => return Err(still_behind(new, "run the command again later")),
         },
     };
+    changing.expect_space_of_successor(old, new).await?;
     let changes = steps(&view, old, new);
 
     let made = |view: &View| view.role(old).is_none() && view.role(new).is_some();
