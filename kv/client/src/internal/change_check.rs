@@ -24,7 +24,7 @@ use crate::wire::{NodeReport, ServerReason};
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
 /// A member measures its free space at least every half second.
-const MEASURED_AFTER: Duration = Duration::from_millis(700);
+pub const MEASURED_AFTER: Duration = Duration::from_millis(700);
 
 /// Returns why `changes` would stop the cluster now, if they would.
 ///
@@ -74,6 +74,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         let is_unmeasured = clock.now() < measured_at && !raft::mutant!("learner-unmeasured");
         if is_unmeasured {
             // Until then, the change must be safe even if their disks are full.
+            health.critical.extend(&promoted);
             for id in &promoted {
                 health.members.entry(*id).and_modify(|it| it.add_if(true, Obstacle::ShortOfSpace));
             }

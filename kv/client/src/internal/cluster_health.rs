@@ -32,6 +32,8 @@ pub struct ClusterHealth {
     /// Includes the learners.
     pub members: BTreeMap<NodeId, Health>,
     leader: Option<NodeId>,
+    /// The members that have no space even for a delete.
+    pub(super) critical: BTreeSet<NodeId>,
 }
 
 impl ClusterHealth {
@@ -41,7 +43,7 @@ impl ClusterHealth {
     /// failed. The leader also knows how far each log reaches, and the disk space of members whose release sends no report.
     #[must_use]
     pub fn of(leader: Option<&NodeReport>, mut reports: Reports) -> Self {
-        let Some(leader) = leader else { return Self { members: reports, leader: None } };
+        let Some(leader) = leader else { return Self { members: reports, ..Self::default() } };
         let mut members = BTreeMap::new();
         let mut report_of = |id: u64| reports.remove(&NodeId(id)).unwrap_or(Obstacle::Unknown.into());
 
@@ -59,7 +61,10 @@ impl ClusterHealth {
             health.add_if(peer.matched < matched_min, Obstacle::Lagging);
             members.insert(NodeId(peer.id), health);
         }
-        Self { members, leader: Some(NodeId(leader.id)) }
+        let spaces = leader.peers.iter().map(|peer| (peer.id, peer.space)).chain([(leader.id, leader.space)]);
+        let critical =
+            spaces.filter(|(_, space)| *space == Space::Critical).map(|(id, _)| NodeId(id)).collect();
+        Self { members, leader: Some(NodeId(leader.id)), critical }
     }
 
     /// The ids of the members that answer.
@@ -126,10 +131,21 @@ impl ClusterHealth {
             return Some(danger);
         }
         let storing = |quorum: &QuorumState| self.restrict(quorum, |health| health.can(Ability::Store));
-        // If writes fail already, the change makes nothing worse, and members with full disks must be replaceable. A member that is
-        // merely slow to confirm must not lead to this exception, so here all count that answer.
-        let writes_fail = storing(&QuorumState::of(configuration, &self.answering())).may_fail().is_none();
-        let mut after = storing(&dry_run.after);
+        let deleting = |quorum: &QuorumState| QuorumState {
+            answering: &quorum.answering - &self.critical,
+            ..quorum.clone()
+        };
+        // The change must keep what works now: all writes, or else the deletes that make room for them. If neither works, it makes
+        // nothing worse, and members with full disks must be replaceable. A member that is merely slow to confirm must not lead to
+        // these exceptions, so here all count that answer.
+        let now = QuorumState::of(configuration, &self.answering());
+        let mut after = if storing(&now).may_fail().is_some() {
+            storing(&dry_run.after)
+        } else if deleting(&now).may_fail().is_some() && !raft::mutant!("remove-stops-deletes") {
+            deleting(&dry_run.after)
+        } else {
+            return None;
+        };
         // Voters that do not reach each other go on under the leader that they have, but elect no other one. If the reports
         // were collected by one of them, the other's report is missing, so an unknown health counts as disconnected.
         if self.leader.is_some_and(|leader| !after.voters.contains(&leader)) {
@@ -137,7 +153,7 @@ impl ClusterHealth {
                 |health: &Health| !health.has(Obstacle::Disconnected) && !health.has(Obstacle::Unknown);
             after = self.restrict(&after, is_connected);
         }
-        if writes_fail || after.may_fail().is_some() || raft::mutant!("remove-beside-full") {
+        if after.may_fail().is_some() || raft::mutant!("remove-beside-full") {
             return None;
         }
         Some(Danger::NoQuorumAfter { silent: after.silent() })

@@ -7,7 +7,7 @@ use testkit::faulty_disk::FaultyDisk;
 
 use super::*;
 use crate::dry_run::Danger;
-use crate::internal::cluster_health::ClusterHealth;
+use crate::internal::cluster_health::{ClusterHealth, blank_reports};
 use crate::internal::health::Obstacle;
 use crate::internal::{change_check, health_reports, own_health};
 
@@ -132,5 +132,23 @@ fn a_learner_that_the_majority_needs_first_measures_its_disk() {
             let checked = change_check::danger(&members, &replacement, &RealClock, async { Ok(()) }, observe);
             assert_eq!(checked.await.unwrap().is_some(), is_refused);
         }
+    });
+}
+
+#[test]
+fn a_cluster_that_refuses_puts_keeps_the_majority_that_can_delete() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = start(dir.path(), |_, _| {}).await;
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+        let mut leader = api(&nodes[0]).monitor().leader_status().await.unwrap();
+        leader.peers[0].space = Space::Low;
+        leader.peers[1].space = Space::Critical;
+        let health = ClusterHealth::of(Some(&leader), blank_reports(&leader));
+        let members = Configuration::of_voters((1..=3).map(NodeId));
+        let is_refused = |peer: usize| {
+            health.predict(&members, &[Change::Remove(NodeId(leader.peers[peer].id))]).danger.is_some()
+        };
+        assert_eq!([0, 1].map(is_refused), [true, false]);
     });
 }
