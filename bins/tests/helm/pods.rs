@@ -108,11 +108,6 @@ impl Pods {
             std::fs::create_dir_all(dir.join("lost+found")).unwrap();
             return dir;
         };
-        if volume["emptyDir"].is_object() {
-            let dir = self.dir.path().join(format!("{name}-{pod}"));
-            std::fs::create_dir_all(&dir).unwrap();
-            return dir;
-        }
         let sources = ["/configMap/name", "/secret/secretName", "/persistentVolumeClaim/claimName"];
         let dir =
             self.dir.path().join(text(sources.iter().find_map(|source| volume.pointer(source)).unwrap()));

@@ -38,7 +38,6 @@ spec:
       env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        - {name: TMPDIR, value: /var/tmp/raftkv}
         # Kubernetes copies this label from the node: from 1.35 on, or with the feature gate PodTopologyLabelsAdmission.
         - name: RAFTKV_ZONE
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
@@ -121,7 +120,6 @@ spec:
       resources: {{ toJson .Values.resources }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/raftkv}
-        - {name: raftkv-temporary, mountPath: /var/tmp/raftkv}
         - {name: members, mountPath: /etc/raftkv/members, readOnly: true}
         {{- range $side, $tls := .Values.tls }}
         {{- if $tls.secretName }}
@@ -138,9 +136,6 @@ spec:
         - {{ toJson . }}
         {{- end }}
   volumes:
-    {{- /* For a recovery that does not fit on the data volume. */}}
-    - name: raftkv-temporary
-      emptyDir: {}
     - name: members
       configMap: {name: {{ $name }}-members}
     {{- range $side, $tls := .Values.tls }}
