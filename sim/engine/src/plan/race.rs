@@ -29,7 +29,7 @@ pub fn job_of(step: &str) -> &str {
     step.split_once('/').map_or(step, |(job, _)| job)
 }
 
-/// The events that a [`SideRace`](crate::simulation::SideRace) draws for a step. `None` for the steps that plans name.
+/// The events that a `SideRace` draws for a step. `None` for the steps that plans name.
 pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
     match job_of(step) {
         // The first two happen at the source.
@@ -41,6 +41,7 @@ pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
 
 /// One hold, and what happens meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Race {
     /// The first node that reaches this step is held there.
     pub step: String,

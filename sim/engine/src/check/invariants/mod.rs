@@ -62,7 +62,7 @@ pub struct Rules {
     pub installs: u64,
     /// How often things have happened in the clusters of an operator.
     pub operator_figures: Counts,
-    /// The pairs that [side races](crate::simulation::SideRace) have reached.
+    /// The pairs that side races have reached.
     pub side_pairs: std::collections::BTreeSet<String>,
     /// The nodes that lost their store and newest snapshot, and had an older one. A crash can bring back a removed snapshot
     /// without the files that it linked.

@@ -40,7 +40,11 @@ pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
     let plan = run.plan()?;
     if let Some(path) = save_plan {
-        plan.save(path)?;
+        // Without its planted bug, the plan would pass.
+        let mut saved = plan.clone();
+        saved.mutant =
+            saved.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok().filter(|id| !id.is_empty()));
+        saved.save(path)?;
     }
     let show = match (*all, *why) {
         (true, _) => Print::Everything,
