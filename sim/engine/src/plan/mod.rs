@@ -44,7 +44,6 @@ const DAY_NS: u64 = 86_400_000_000_000;
 
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Plan {
     /// [`FORMAT`].
     pub format: u32,

@@ -41,7 +41,6 @@ pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
 
 /// One hold, and what happens meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Race {
     /// The first node that reaches this step is held there.
     pub step: String,

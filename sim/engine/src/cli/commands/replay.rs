@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::Ended;
+use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{Run, TIMEOUT_SECONDS, case, child, parse_seconds};
 use crate::explain::trace::{self, Print};
 use crate::explain::why::Why;
@@ -39,6 +40,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
     let plan = run.plan()?;
+    warn_of_ignored(run, &plan);
     if let Some(path) = save_plan {
         // Without its planted bug, the plan would pass.
         let mut saved = plan.clone();

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::Ended;
+use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{self, Run, RunOptions, SeedOrPlan, Sweep, parse_seeds};
 use crate::plan::Plan;
 
@@ -33,10 +34,10 @@ pub struct Arguments {
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Ended {
     let Arguments { count, seeds, plan: plans, options, sweep } = arguments;
-    for path in &plans {
-        Plan::load(path)?;
-    }
     let run = |source| Run { source, options };
+    for path in &plans {
+        warn_of_ignored(&run(SeedOrPlan::Plan(path.clone())), &Plan::load(path)?);
+    }
     let totals = if plans.is_empty() {
         let seeds = seeds.unwrap_or_else(|| new_seeds(count));
         let count = usize::try_from(seeds.end - seeds.start).unwrap_or(usize::MAX);

@@ -7,6 +7,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
+use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{Processes, Run, child};
 use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink};
 use crate::cli::{planted, program};
@@ -38,6 +39,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, output, processes, runs_max, quiet } = arguments;
     let mut plan = run.plan()?;
+    warn_of_ignored(run, &plan);
     // The small plan must name the planted bug that it needs.
     let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
     plan.mutant = mutant.filter(|_| !run.options.ignore_mutant);

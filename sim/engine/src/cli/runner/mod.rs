@@ -8,6 +8,7 @@ pub(crate) mod budget;
 pub mod case;
 pub mod child;
 mod pairs;
+pub(crate) mod warnings;
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
