@@ -19,6 +19,8 @@ pub struct SideRace {
     context: RunContext,
     step: &'static str,
     caught: oneshot::Receiver<Hold>,
+    /// The name of the member, once it is held.
+    held: Option<String>,
     /// The events to carry out, in this order.
     pub rivals: Vec<Rival>,
 }
@@ -33,7 +35,10 @@ impl SideRace {
         let step = *random.pick(&Vec::from_iter(steps().filter(|step| job_of(step) == job)));
         let mut rivals = side_rivals(step)?.to_vec();
         rivals.retain(|_| random.chance(500));
-        Some(Self { context: context.clone(), step, caught: holds::await_step(step, 0), rivals })
+        if rivals.is_empty() {
+            rivals.push(*random.pick(side_rivals(step)?));
+        }
+        Some(Self { context: context.clone(), step, caught: holds::await_step(step, 0), held: None, rivals })
     }
 
     /// Waits until a member is held. It may be called again if none was.
@@ -44,6 +49,7 @@ impl SideRace {
             () = self.context.time.sleep(within_ns) => return None,
         };
         self.context.note(&format!("race: {} is held at the step {}", hold.name, self.step));
+        self.held = Some(hold.name.clone());
         Some(hold)
     }
 
@@ -54,6 +60,14 @@ impl SideRace {
             self.context.invariants.rules().side_pairs.insert(pair_name(self.step, rival));
         } else {
             self.context.note(&format!("race: the event {} did not complete during the hold", rival.name()));
+        }
+    }
+}
+
+impl Drop for SideRace {
+    fn drop(&mut self) {
+        if let Some(name) = &self.held {
+            self.context.note(&format!("race: {name} is no longer held at the step {}", self.step));
         }
     }
 }

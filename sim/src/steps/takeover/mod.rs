@@ -11,6 +11,7 @@
 //! - A promotion without the source loses only what its plan names, and uses no revision again.
 
 mod clients;
+mod difference;
 mod keyless_lease;
 mod ledger;
 mod races;
@@ -115,7 +116,9 @@ impl Operator {
             match attempt(self).await {
                 Ok(found) => return Ok(found),
                 Err(why) if self.sites.context.time.now_ns() >= end_ns => {
-                    return Err(Failure::new(rule, why));
+                    let keys =
+                        if [SUCCEEDS, EQUAL].contains(&rule) { self.differing_keys().await } else { None };
+                    return Err(Failure::new(rule, why + &keys.unwrap_or_default()));
                 }
                 Err(_) => self.pass(200 * MILLISECOND).await?,
             }

@@ -244,6 +244,7 @@ function heading() {
   $("run").textContent = /^\d+$/.test(data.run) ? `seed ${data.run}` : data.run;
   const nodes = data.lanes.filter((_, at) => isNode(at)).length;
   const seconds = ((end - begin) / 1000).toFixed(1), many = count.toLocaleString("en");
+  document.body.classList.toggle("list-only", nodes === 0);
   const counts = nodes === 0 ? "an operator's clusters, in the list only"
     : `${nodes} nodes · ${data.operations.length} operations · ${data.faults.length} faults`;
   $("figures").textContent = `${counts} · ${many} events · ${seconds} s`;
