@@ -105,7 +105,8 @@ impl Raft {
         self.shared.commit_to(self.believed_commit(commit, matched));
         let (space, damaged) = (self.shared.space, self.is_damaged());
         let leased = lease && !damaged && self.promise_lease();
-        let state_behind = self.shared.is_state_behind() || self.declines_handover_from(from);
+        let state_behind =
+            self.shared.is_state_behind() || self.declines_handover_from(from) || self.declines_vote();
         let answer = MessageBody::HeartbeatResponse { round, leased, space, damaged, state_behind };
         self.shared.respond(from, answer);
     }

@@ -21,8 +21,8 @@
 //!   round, the learner must reach the entry that was the end of the log when the round started. Rounds become shorter
 //!   as the learner gets closer. When a round takes less than an election timeout, adding the voter cannot stop the
 //!   cluster for longer than an election would.
-//! - It lets a learner without disk space wait, if writes would stop with its vote. After a recovery, the one voter has space, while
-//!   the old files of the others may fill their disks.
+//! - It lets such a learner wait until it has reported enough disk space for the commands that work now. A voter with a full disk
+//!   would enlarge the majority without helping it.
 //!
 //! Shown in `testdata/membership/`.
 
@@ -30,10 +30,10 @@ use super::Raft;
 use super::change::Change;
 use super::confchange;
 use super::outcome::Reason;
-use super::progress::{Inflights, Progress, ProgressState};
+use super::progress::{Inflights, Progress};
 use super::role::{CatchUp, Leader, Leaving, Role};
 use super::shared::Shared;
-use super::types::{Entry, Index, LogId, NodeId, Payload, Space};
+use super::types::{Entry, Index, LogId, NodeId, Payload};
 
 impl Raft {
     pub(super) fn on_propose_change(&mut self, changes: &[Change]) -> Result<LogId, Reason> {
@@ -155,50 +155,38 @@ impl Raft {
         let write_ticks = write_ticks.filter(|_| !crate::mutant!("slow-never-promoted")).unwrap_or(0);
         let round_ticks_max = timeout_ticks.saturating_add(write_ticks.saturating_mul(2));
         for (id, catch_up) in &mut leader.catching_up {
-            let progress = leader.progress.get(id);
-            let matched = progress.map_or(Index::ZERO, |progress| progress.matched);
-            catch_up.tick(matched, last, round_ticks_max);
-            if let Some(progress) = progress {
-                catch_up.tick_space(progress, timeout_ticks);
+            let matched = leader.progress.get(id).map_or(Index::ZERO, |progress| progress.matched);
+            if !catch_up.is_close {
+                catch_up.outdated_heartbeat = leader.reads.round;
             }
+            catch_up.tick(matched, last, round_ticks_max);
         }
         let Role::Leader(leader) = &self.role else { return };
-        let is_there = |id: &NodeId| leader.progress.get(id).is_some_and(|p| p.silent_ticks < timeout_ticks);
-        let ready = leader
-            .catching_up
-            .iter()
-            .filter(|(id, catch_up)| (catch_up.is_close || crate::mutant!("promoted-early")) && is_there(id));
-        let (with_space, in_doubt): (Vec<_>, Vec<_>) =
-            ready.partition(|(_, catch_up)| catch_up.space_doubt_ticks == 0);
-        let is_harmless = |full: &usize| {
-            self.can_add_full_voters(leader, with_space.len(), *full)
-                || crate::mutant!("full-learner-promoted")
-        };
-        let full = (1..=in_doubt.len()).rfind(is_harmless).unwrap_or(0);
-        let promoted = with_space.iter().chain(in_doubt.iter().take(full));
-        let changes: Vec<Change> = promoted.map(|(id, _)| Change::Promote(**id)).collect();
+        let ready = leader.catching_up.iter().filter(|(id, catch_up)| self.may_vote(leader, **id, catch_up));
+        let changes: Vec<Change> = ready.map(|(id, _)| Change::Promote(*id)).collect();
         if !changes.is_empty() {
             // Refused during another change or a leadership transfer. The next tick tries again.
             crate::sometimes!("membership/learner-caught-up");
             let _ = self.on_propose_change(&changes);
         }
     }
+
+    /// Whether a joining learner has caught up, and has since reported that it has its state and enough disk space.
+    fn may_vote(&self, leader: &Leader, id: NodeId, catch_up: &CatchUp) -> bool {
+        let Some(progress) = leader.progress.get(&id) else { return false };
+        if progress.silent_ticks >= self.shared.config.election_timeout_ticks {
+            return false;
+        }
+        let has_reported = progress.acked_round > catch_up.outdated_heartbeat && !progress.state_behind;
+        let has_space =
+            self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted");
+        (catch_up.is_close && has_reported && has_space) || crate::mutant!("promoted-early")
+    }
 }
 
 impl CatchUp {
     fn new(goal: Index) -> Self {
-        Self { goal, ticks: 0, is_close: false, space_doubt_ticks: 0 }
-    }
-
-    /// A learner knows how much space its state leaves only when it has loaded it, and has measured its disk again. It gets an
-    /// election timeout to report that.
-    fn tick_space(&mut self, progress: &Progress, timeout_ticks: u32) {
-        let lacks_state = progress.state_behind || progress.state == ProgressState::Snapshot;
-        self.space_doubt_ticks = if lacks_state || progress.space != Space::Ample {
-            timeout_ticks
-        } else {
-            self.space_doubt_ticks.saturating_sub(1)
-        };
+        Self { goal, ticks: 0, is_close: false, outdated_heartbeat: 0 }
     }
 
     /// Counts a tick of the round. The learner's log matches up to `matched`, and the leader's log ends at `last`.

@@ -239,6 +239,7 @@ impl Raft {
             connected: BTreeSet::new(),
             next_read_request,
             space: Space::Ample,
+            is_unmeasured: false,
             priorities: Priorities::default(),
             ready_number: ReadyNumber(0),
             writes: VecDeque::new(),

@@ -212,8 +212,8 @@ pub(super) struct CatchUp {
     pub(super) ticks: u32,
     /// The last round took less than an election timeout, and so has the current one until now.
     pub(super) is_close: bool,
-    /// The ticks until the learner counts as having disk space. That is in doubt while it is low, and while it lacks its state.
-    pub(super) space_doubt_ticks: u32,
+    /// The last round of heartbeats before the learner was close. Its answers up to there describe an emptier disk.
+    pub(super) outdated_heartbeat: u64,
 }
 
 /// A leadership transfer in progress (§3.10).

@@ -54,6 +54,8 @@ pub(super) struct Shared {
     pub(super) next_read_request: u64,
     /// The disk space, as reported by the caller.
     pub(super) space: Space,
+    /// Whether this node is a learner whose `space` is out of date.
+    pub(super) is_unmeasured: bool,
     pub(super) priorities: Priorities,
 }
 

@@ -34,6 +34,22 @@ impl Raft {
         self.input(|raft| raft.shared.space = space);
     }
 
+    /// Says whether this node is a learner whose last report of its space does not yet include the state that it has received.
+    #[cfg(feature = "node")]
+    pub(crate) const fn set_unmeasured(&mut self, is_unmeasured: bool) {
+        self.shared.is_unmeasured = is_unmeasured;
+    }
+
+    #[cfg(feature = "node")]
+    pub(crate) const fn is_unmeasured(&self) -> bool {
+        self.shared.is_unmeasured
+    }
+
+    /// Whether the leader must be told not to promote this node yet. It promotes only `joining` learners by itself.
+    pub(super) fn declines_vote(&self) -> bool {
+        self.shared.is_unmeasured && self.shared.configurations.current().joining.contains(&self.shared.id())
+    }
+
     /// This node's free disk space, as last reported.
     #[must_use]
     pub fn space(&self) -> Space {
@@ -70,15 +86,11 @@ impl Raft {
             || !quorum::agrees(configuration, answers)
     }
 
-    /// Whether `full` new voters without space, beside `ample` new ones with space, stop no writes that work now.
-    pub(super) fn can_add_full_voters(&self, leader: &Leader, ample: usize, full: usize) -> bool {
-        let voters = &self.shared.configurations.current().voters;
-        let has_space =
-            |id: &&NodeId| self.answers_lately(leader, **id) && self.space_of(leader, **id) == Space::Ample;
-        let with_space = voters.iter().filter(has_space).count() + ample;
-        let is_majority_of = |count| with_space >= quorum::majority(count);
-        let writes_stop_anyway = !is_majority_of(voters.len() + ample);
-        writes_stop_anyway || is_majority_of(voters.len() + ample + full)
+    /// Whether a node with this much space could store each kind of command that the cluster accepts now.
+    pub(super) fn is_enough_for_new_voter(&self, leader: &Leader, space: Space) -> bool {
+        [Growth::Grows, Growth::Frees]
+            .into_iter()
+            .all(|growth| growth.fits(space) || !self.has_quorum_space(leader, growth))
     }
 
     fn space_of(&self, leader: &Leader, id: NodeId) -> Space {

@@ -192,7 +192,9 @@ impl Raft {
             }
             MessageBody::HeartbeatResponse { round, leased, space, damaged, state_behind } => {
                 self.on_heartbeat_response(from, round, leased, space, damaged);
-                if let Some(progress) = self.progress_of(from) {
+                if let Some(progress) = self.progress_of(from)
+                    && round >= progress.acked_round
+                {
                     progress.state_behind = state_behind;
                 }
             }

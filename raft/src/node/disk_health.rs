@@ -9,6 +9,8 @@ use crate::core::{Index, Raft, ReadyNumber, Space};
 pub struct DiskHealth {
     /// Whether its free space is sufficient.
     pub space: Space,
+    /// Whether the node is a learner, and `space` does not yet include the state that it has received.
+    pub is_unmeasured: bool,
     /// Whether the oldest write to the log has taken an election timeout.
     pub is_stalled: bool,
     /// Whether the state machine has had committed entries for that long, and has applied none of them.
@@ -60,9 +62,17 @@ impl DiskMonitor {
         Self { published, stall_ticks, write: Wait::NONE, apply: Wait::NONE }
     }
 
+    /// Publishes a change between two ticks.
+    pub(super) fn publish_space(&self, raft: &Raft) {
+        let mut published = self.published.0.lock().unwrap_or_else(PoisonError::into_inner);
+        published.space = raft.space();
+        published.is_unmeasured = raft.is_unmeasured();
+    }
+
     pub(super) fn tick(&mut self, raft: &Raft, oldest_write: Option<ReadyNumber>) {
         *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) = DiskHealth {
             space: raft.space(),
+            is_unmeasured: raft.is_unmeasured(),
             is_stalled: self.write.tick(oldest_write) >= self.stall_ticks,
             is_apply_stalled: self.apply.tick(raft.next_to_apply()) >= self.stall_ticks,
             is_log_damaged: raft.is_damaged(),

@@ -5,11 +5,13 @@
 //! | `start` | opens a data directory, forms or joins the cluster, and starts the event loop |
 //! | `event_loop.rs` | the only task that owns the core; passes all inputs to it |
 //! | `effects.rs`, `events.rs` | carry out what the core asks for, and publish what happened |
+//! | `completions.rs` | passes the results of disk work to the core, and keeps a load going |
 //! | `storage` | the log, the state machine, its snapshots and the free disk space, with one worker for each |
 //! | `pending` | requests of clients that wait for a result |
 //! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
 //! | `discarding.rs`, `intact_states.rs` | let a member with a full disk discard its state, if the voters confirm theirs |
 //! | `lag.rs` | notices that the state has fallen behind the cluster |
+//! | `learner_space.rs` | tells whether a learner has measured its disk since it got its state |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
@@ -24,6 +26,7 @@
 //! Only the event loop calls the core. The other parts return what the event loop should tell it.
 
 mod cluster_time;
+mod completions;
 mod conflicts;
 mod discarding;
 pub(crate) mod disk_health;
@@ -35,6 +38,7 @@ pub(crate) mod handle;
 mod holds;
 mod intact_states;
 mod lag;
+mod learner_space;
 mod options;
 mod peers;
 mod pending;

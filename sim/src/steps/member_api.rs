@@ -52,7 +52,7 @@ impl StoreSteps<'_> {
     }
 
     /// Makes one call to a node.
-    async fn ask<T: Send + 'static, F>(
+    pub(super) async fn ask<T: Send + 'static, F>(
         &self,
         node: u8,
         call: impl FnOnce(ClusterClient<Channel>) -> F,
@@ -70,7 +70,7 @@ impl StoreSteps<'_> {
     }
 
     /// Repeats an attempt until it returns something.
-    async fn insist<T>(
+    pub(super) async fn insist<T>(
         &self,
         what: &str,
         attempt: impl AsyncFn() -> Result<Option<T>, Failure>,
@@ -87,7 +87,7 @@ impl StoreSteps<'_> {
     }
 
     /// What `node` lists about `member`.
-    async fn listed(&self, node: u8, member: u8) -> Result<Option<pb::Member>, Failure> {
+    pub(super) async fn listed(&self, node: u8, member: u8) -> Result<Option<pb::Member>, Failure> {
         let request = pb::MemberListRequest { linearizable: true };
         let listed = self.ask(node, |mut client| async move { client.member_list(request).await }).await?;
         Ok(listed.ok().and_then(|listed| listed.members.into_iter().find(|it| node_of(it) == Some(member))))
@@ -159,15 +159,10 @@ impl StoreSteps<'_> {
 
     /// Adds a spare machine before it runs, starts it, promotes it, changes its address, and removes it again.
     async fn new_member(&self, random: &mut Random, healed: &BTreeSet<u8>, node: u8) -> Result<(), Failure> {
-        let Some(view) = self.cluster.view(node) else { return Ok(()) };
-        let before = view.raft().membership().configuration;
-        let newest =
-            before.members().into_iter().chain(before.removed.iter().copied()).max().unwrap_or(NodeId(0));
-        // The cluster chooses the next id, which must be that of the machine.
-        let spare = self.cluster.machines().find(|it| self.cluster.machine(*it).starts() == 0);
-        let Some(new) = spare.filter(|spare| u64::from(*spare) == newest.0 + 1) else { return Ok(()) };
+        let Some(new) = self.next_spare(node) else { return Ok(()) };
         let is_learner = random.chance(600);
-        let added = Box::pin(self.add_and_start(healed, node, new, is_learner)).await?;
+        let added = Box::pin(self.add_unstarted(node, new, is_learner)).await?;
+        self.start_added(healed, new);
         if is_learner {
             self.context.invariants.rules().membership_safety.requested(id(new));
         }
@@ -226,9 +221,15 @@ impl StoreSteps<'_> {
         self.convergence(healed).await
     }
 
-    async fn add_and_start(
+    /// The spare machine that `node` could add. The cluster chooses the next id, which must be that of the machine.
+    pub(super) fn next_spare(&self, node: u8) -> Option<u8> {
+        let next = raft::healing::next_id(&self.cluster.view(node)?.raft().membership().configuration);
+        let spare = self.cluster.machines().find(|it| self.cluster.machine(*it).starts() == 0)?;
+        (id(spare) == next).then_some(spare)
+    }
+
+    pub(super) async fn add_unstarted(
         &self,
-        healed: &BTreeSet<u8>,
         node: u8,
         new: u8,
         is_learner: bool,
@@ -251,12 +252,15 @@ impl StoreSteps<'_> {
             let text = format!("n{new} is promoted, although it has never started");
             return Err(Failure::new("a member change leaves a majority", text).at(Site::on(node)));
         }
+        Ok(added)
+    }
+
+    pub(super) fn start_added(&self, healed: &BTreeSet<u8>, new: u8) {
         self.cluster.start_spare();
         self.cluster.heal(&self.members_of(healed).into_iter().chain([new]).collect());
         for other in healed {
             self.context.network.heal(host(new), host(*other));
             self.context.network.heal(host(*other), host(new));
         }
-        Ok(added)
     }
 }

@@ -7,6 +7,7 @@ mod forwarding;
 mod healing;
 mod invalid_frames;
 mod member_api;
+mod member_space;
 mod race_rights;
 mod race_watches;
 mod races;
@@ -89,7 +90,7 @@ impl StoreSteps<'_> {
                 if let Some(disaster) = disaster {
                     Box::pin(self.recovery(disaster)).await?;
                 }
-                if self.context.operator.is_empty() {
+                if self.context.operator.is_empty() && !Box::pin(self.member_space(healed)).await? {
                     Box::pin(self.spare_members(healed)).await?;
                 }
                 self.operator().await?;

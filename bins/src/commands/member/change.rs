@@ -10,7 +10,7 @@ use kv::client::{Client, ClientError};
 use kv::dry_run::Danger;
 use kv::internal::change_check::danger_with_reports;
 use kv::internal::cluster_health::Prediction;
-use kv::internal::health::Obstacle;
+use kv::internal::health::{Health, Obstacle};
 use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
@@ -163,9 +163,7 @@ impl Changing {
                 Ok(view) => {
                     progress.set_length(view.leader.last);
                     progress.set_position(view.matched(id).unwrap_or(0));
-                    if !has_warned
-                        && view.health().members.get(&id).is_some_and(|it| it.has(Obstacle::ShortOfSpace))
-                    {
+                    if !has_warned && view.is_short_of_space(id) {
                         has_warned = true;
                         progress.suspend(|| {
                             eprintln!("node {} is short of disk space; its log says how much it needs", id.0)
@@ -192,7 +190,7 @@ impl Changing {
         .await
     }
 
-    /// Waits until `id` has caught up (§4.2.1), and has loaded its state.
+    /// Waits until `id` has caught up (§4.2.1), and knows whether its disk is large enough. The view has the members' reports.
     pub(super) async fn wait_for_log(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
         let began = RealClock.now();
         let mut rounds = Rounds::default();
@@ -203,39 +201,43 @@ impl Changing {
         let mut has_explained = false;
         let time_left = || wait.saturating_sub(RealClock.now().since(began));
         while let Some(view) = self.wait(id, time_left(), &mut has_log).await? {
-            let reports = view.collect_reports(&self.global).await.unwrap_or_default();
-            let is_loading = reports
-                .get(&id)
-                .is_some_and(|it| it.has(Obstacle::StateBehind) && !it.has(Obstacle::ShortOfSpace));
-            // The check of the change decides whether the majority needs this member.
-            if !is_loading || time_left().is_zero() {
+            let view = view.with_reports(&self.global).await;
+            let is_known = |it: &Health| it.knows_its_space() || it.has(Obstacle::ShortOfSpace);
+            if self.force || view.health().members.get(&id).is_some_and(is_known) {
                 return Ok(Some(view));
             }
-            if !has_explained {
+            if time_left().is_zero() {
+                break;
+            }
+            if !has_explained && RealClock.now().since(began) > ROUND_MAX {
                 has_explained = true;
-                eprintln!("node {} has the log, and is loading its snapshot", id.0);
+                eprintln!("node {} has the log, and is building its state", id.0);
             }
             clock::sleep(&RealClock, POLL_INTERVAL).await;
         }
         Ok(None)
     }
 
-    /// The forecast has taken `new` for healthy. Only after its snapshot does it know whether its disk is large enough.
-    pub(super) async fn expect_space_of_successor(&self, old: NodeId, new: NodeId) -> Result<(), Failure> {
-        if self.force {
-            return Ok(());
-        }
-        clock::sleep(&RealClock, kv::internal::change_check::MEASURED_AFTER).await;
-        let Ok(view) = View::of(&self.client).await else { return Ok(()) };
+    /// The forecast has taken `new` for healthy. Refuses `changes` if its disk has proved too small, and the cluster would be worse off.
+    pub(super) fn expect_space(&self, view: &View, changes: &[Change], new: NodeId) -> Result<(), Failure> {
         let health = view.health();
-        let is_short = |id| health.members.get(&id).map(|it| it.has(Obstacle::ShortOfSpace));
-        if is_short(new) == Some(true) && is_short(old) == Some(false) {
+        let Prediction { before, after, danger, .. } =
+            health.predict(&view.membership.configuration, changes);
+        let is_worse = danger.is_some() || after.may_fail() < before.may_fail();
+        if view.is_short_of_space(new) && is_worse && !self.force {
             return Err(Failure::NotDone(format!(
-                "refused: node {} is short of disk space, and member {} is not; give it more, and run the command again (--force skips this check)",
-                new.0, old.0
+                "refused: node {} is short of disk space; give it more, and run the command again (--force skips this check)",
+                new.0
             )));
         }
         Ok(())
+    }
+
+    /// The failure of a command that has waited for `id` in vain.
+    pub(super) async fn still_behind(&self, id: NodeId, what_then: &str) -> Failure {
+        let is_short = View::of(&self.client).await.is_ok_and(|view| view.is_short_of_space(id));
+        let lack = if is_short { "does not have enough disk space" } else { "has not caught up yet" };
+        Failure::Negative(format!("member {} {lack}; {what_then}", id.0))
     }
 
     /// Prints what was done.

@@ -73,10 +73,6 @@ fn is_same(member: Option<&Member>, addresses: &Addresses) -> bool {
 }
 
 /// The error for a new member that has not caught up in time.
-fn still_behind(id: NodeId, what_then: &str) -> Failure {
-    Failure::Negative(format!("member {} has not caught up yet; {what_then}", id.0))
-}
-
 /// Adds a learner unless it is a member already. Returns the view afterwards.
 async fn add_learner(
     changing: &Changing,
@@ -142,7 +138,7 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
             changing.print_done(&format!("member {} is a voter", id.0)).await?;
             Ok(ExitCode::SUCCESS)
         }
-        None => Err(still_behind(id, "it becomes a voter as soon as it has")),
+        None => Err(changing.still_behind(id, "it becomes a voter as soon as it has").await),
     }
 }
 
@@ -163,10 +159,11 @@ async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
     if !args.change.force {
         match changing.wait_for_log(id, args.wait.wait).await? {
             Some(later) => view = later,
-            None => return Err(still_behind(id, "run the command again later")),
+            None => return Err(changing.still_behind(id, "run the command again later").await),
         }
     }
     if view.role(id) != Some(MemberRole::Voter) {
+        changing.expect_space(&view, &changes, id)?;
         let made = |view: &View| view.role(id) == Some(MemberRole::Voter);
         changing.make(&view, changes, made).await?;
     }
@@ -244,11 +241,11 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         Some(MemberRole::Voter) => view,
         _ => match changing.wait_for_log(new, args.wait.wait).await? {
             Some(view) => view,
-            None => return Err(still_behind(new, "run the command again later")),
+            None => return Err(changing.still_behind(new, "run the command again later").await),
         },
     };
-    changing.expect_space_of_successor(old, new).await?;
     let changes = steps(&view, old, new);
+    changing.expect_space(&view, &changes, new)?;
 
     let made = |view: &View| view.role(old).is_none() && view.role(new).is_some();
     changing.make(&view, changes, made).await?;

@@ -2,6 +2,7 @@
 
 use kv::client::{Client, ClientError};
 use kv::internal::cluster_health::{ClusterHealth, Prediction, Reports, Tolerance, blank_reports};
+use kv::internal::health::Obstacle;
 use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
 use raft::core::{Lease, Member, NodeId};
 use serde_json::{Value, json};
@@ -75,6 +76,10 @@ impl View {
     pub(super) fn health(&self) -> ClusterHealth {
         let reports = self.reports.clone().unwrap_or_else(|| blank_reports(&self.leader));
         ClusterHealth::of(Some(&self.leader), reports)
+    }
+
+    pub(super) fn is_short_of_space(&self, id: NodeId) -> bool {
+        self.health().members.get(&id).is_some_and(|health| health.has(Obstacle::ShortOfSpace))
     }
 
     /// The last entry that `id` is known to hold. A new leader learns it from the member's first answer.

@@ -59,7 +59,8 @@ impl Client {
 
     /// Returns why `changes` would stop the cluster now, if they would. A voter that has just failed does not count.
     ///
-    /// It judges by what the leader knows, so a disk that has stalled shows only once its member falls behind.
+    /// It judges by what the leader knows, so a disk that has stalled shows only once its member falls behind, and a learner's
+    /// disk counts as it was last measured.
     ///
     /// # Errors
     /// See [`ClientError`].

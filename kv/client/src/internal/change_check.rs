@@ -4,9 +4,8 @@
 //! show who answers, because a member that has just crashed still counts for an election timeout. So the check commits an empty entry,
 //! and counts the members that replicate it.
 //!
-//! A learner has caught up as soon as its snapshot is on its disk, but does not know yet how much space that leaves. So if the new
-//! majority needs it, it counts only once it has loaded its state, and has had time to measure its disk. Only the members' reports
-//! show a load, so a caller without them just waits.
+//! A learner that has received the log does not know yet how much space that leaves. So if the new majority needs it, it counts only
+//! once it has reported that it has measured its disk. A caller without the members' reports cannot see that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use raft::clock::{self, Clock};
 use raft::core::{Change, Configuration, NodeId, Reason};
 
 use super::cluster_health::{ClusterHealth, Reports, blank_reports};
-use super::health::{Health, Obstacle};
+use super::health::Health;
 use crate::client::{Client, ClientError, ClientReason};
 use crate::dry_run::{Danger, DryRun};
 use crate::wire::{NodeReport, ServerReason};
@@ -23,8 +22,6 @@ use crate::wire::{NodeReport, ServerReason};
 /// How long members may take to replicate the entry, and the pause between two looks.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
-/// A member measures its free space at least every half second.
-pub const MEASURED_AFTER: Duration = Duration::from_millis(700);
 
 /// Returns why `changes` would stop the cluster now, if they would.
 ///
@@ -54,7 +51,8 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         Err(reason) => return Err(ClientError::NotDone(reason.clone())),
     }
     let deadline = clock.now() + WAIT_MAX;
-    let mut measured_at = clock.now() + MEASURED_AFTER;
+    let mut confirmed_before = BTreeSet::new();
+    let mut is_first_look = true;
     let mut first_commit = None;
     loop {
         let (leader, reports) = observe().await?;
@@ -66,24 +64,20 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
 
         let mut health = ClusterHealth::of(Some(&leader), reports.unwrap_or_else(|| blank_reports(&leader)));
         health.members.extend(added.iter().map(|id| (*id, Health::default())));
-        let may_load = |it: &Health| it.has(Obstacle::StateBehind) || it.has(Obstacle::Unknown);
-        let is_loading = promoted.iter().filter_map(|id| health.members.get(id)).any(may_load);
-        if is_loading {
-            measured_at = clock.now() + MEASURED_AFTER;
-        }
-        let is_unmeasured = clock.now() < measured_at && !raft::mutant!("learner-unmeasured");
-        if is_unmeasured {
-            // Until then, the change must be safe even if their disks are full.
-            health.critical.extend(&promoted);
-            for id in &promoted {
-                health.members.entry(*id).and_modify(|it| it.add_if(true, Obstacle::ShortOfSpace));
+        for id in &promoted {
+            // A report may be older than the leader's status. It counts if the learner already had the log at the look before.
+            let is_measured =
+                confirmed_before.contains(id) && health.members.get(id).is_some_and(Health::knows_its_space);
+            if !is_measured && !raft::mutant!("learner-unmeasured") {
+                health.assume_full(*id);
             }
         }
         let danger = health.danger(configuration, changes, &confirmed);
-        let is_about_to_know = is_unmeasured && !is_loading;
-        if danger.is_none() || (clock.now() >= deadline && !is_about_to_know) {
+        if danger.is_none() || (clock.now() >= deadline && !is_first_look) {
             return Ok(danger);
         }
+        confirmed_before = confirmed;
+        is_first_look = false;
         clock::sleep(clock, PAUSE).await;
     }
 }

@@ -33,7 +33,7 @@ pub struct ClusterHealth {
     pub members: BTreeMap<NodeId, Health>,
     leader: Option<NodeId>,
     /// The members that have no space even for a delete.
-    pub(super) critical: BTreeSet<NodeId>,
+    critical: BTreeSet<NodeId>,
 }
 
 impl ClusterHealth {
@@ -65,6 +65,12 @@ impl ClusterHealth {
         let critical =
             spaces.filter(|(_, space)| *space == Space::Critical).map(|(id, _)| NodeId(id)).collect();
         Self { members, leader: Some(NodeId(leader.id)), critical }
+    }
+
+    /// Counts a member as if it had no disk space at all.
+    pub(super) fn assume_full(&mut self, id: NodeId) {
+        self.critical.insert(id);
+        self.members.entry(id).and_modify(|health| health.add_if(true, Obstacle::ShortOfSpace));
     }
 
     /// The ids of the members that answer.
@@ -236,6 +242,17 @@ mod tests {
             peers: vec![peer(2), peer(3)],
             ..NodeReport::default()
         }
+    }
+
+    #[test]
+    fn a_cluster_that_refuses_puts_keeps_the_majority_that_can_delete() {
+        let mut leader = leader();
+        leader.peers[0].space = Space::Low;
+        leader.peers[1].space = Space::Critical;
+        let health = ClusterHealth::of(Some(&leader), blank_reports(&leader));
+        let members = Configuration::of_voters((1..=3).map(NodeId));
+        let is_refused = |id| health.predict(&members, &[Change::Remove(NodeId(id))]).danger.is_some();
+        assert_eq!([2, 3].map(is_refused), [true, false]);
     }
 
     fn with_obstacle(obstacle: Obstacle, members: &[u64]) -> ClusterHealth {

@@ -42,6 +42,8 @@ pub enum Obstacle {
     Blocked,
     /// Its state machine loads a snapshot, waits for one, or is far behind its log.
     StateBehind,
+    /// It is a learner that has not yet applied what it has received, and then measured its disk.
+    Unmeasured,
     /// Its state machine has been applying one entry for an election timeout.
     ApplyStalled,
     /// Its front holds clients, because it does not know which side takes writes.
@@ -60,7 +62,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// All obstacles, with their names on the wire and in JSON.
-    const NAMED: [(Self, &str); 14] = [
+    const NAMED: [(Self, &str); 15] = [
         (Self::Starting, "starting"),
         (Self::NotVoter, "not_voter"),
         (Self::ShortOfSpace, "short_of_space"),
@@ -68,6 +70,7 @@ impl Obstacle {
         (Self::LogDamaged, "log_damaged"),
         (Self::Blocked, "blocked"),
         (Self::StateBehind, "state_behind"),
+        (Self::Unmeasured, "unmeasured"),
         (Self::ApplyStalled, "apply_stalled"),
         (Self::FrontHolds, "front_holds"),
         (Self::SourceFailing, "source_failing"),
@@ -90,7 +93,7 @@ impl Obstacle {
             Self::DiskStalled if raft::mutant!("stalled-voter-is-spare") => &[],
             Self::Unknown => &[],
             Self::Starting => &[Vote, Store, Serve, Lead],
-            Self::NotVoter | Self::LogDamaged | Self::Disconnected => &[Vote, Lead],
+            Self::NotVoter | Self::Unmeasured | Self::LogDamaged | Self::Disconnected => &[Vote, Lead],
             Self::ShortOfSpace => &[Store, Lead],
             Self::DiskStalled => &[Vote, Store, Lead],
             Self::Blocked | Self::StateBehind | Self::ApplyStalled | Self::Lagging => &[Serve, Lead],
@@ -111,6 +114,7 @@ impl fmt::Display for Obstacle {
             Self::LogDamaged => "has lost entries of its log",
             Self::Blocked => "waits for the repair of a value",
             Self::StateBehind => "has a state that is behind its log",
+            Self::Unmeasured => "catches up, and does not know yet whether its disk is large enough",
             Self::ApplyStalled => "takes long to apply an entry",
             Self::FrontHolds => "has a front that holds its clients",
             Self::SourceFailing => "has a problem with its source",
@@ -156,6 +160,12 @@ impl Health {
     #[must_use]
     pub fn can(&self, ability: Ability) -> bool {
         !self.obstacles.iter().any(|obstacle| obstacle.prevents().contains(&ability))
+    }
+
+    /// Whether a learner has its state, and has measured how much disk space that leaves.
+    #[must_use]
+    pub fn knows_its_space(&self) -> bool {
+        [Obstacle::Unmeasured, Obstacle::StateBehind, Obstacle::Unknown].into_iter().all(|it| !self.has(it))
     }
 
     /// Why clients should not be sent to this member. The probes show it.

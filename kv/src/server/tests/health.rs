@@ -10,6 +10,7 @@ use crate::dry_run::Danger;
 use crate::internal::cluster_health::{ClusterHealth, blank_reports};
 use crate::internal::health::Obstacle;
 use crate::internal::{change_check, health_reports, own_health};
+use crate::wire::{NodeReport, PeerReport};
 
 const THIRD: NodeId = NodeId(3);
 
@@ -111,44 +112,22 @@ fn beside_a_full_voter_only_that_one_can_be_removed() {
 
 #[test]
 fn a_learner_that_the_majority_needs_first_measures_its_disk() {
+    let peer =
+        PeerReport { id: 3, matched: 9, next: 10, silent_ticks: 0, space: Space::Ample, answers: true };
+    let leader = NodeReport { id: 1, commit: 9, peers: vec![peer], ..NodeReport::default() };
+    let members = Configuration { learners: [THIRD].into(), ..Configuration::of_voters([NodeId(1)]) };
+    let replacement = [Change::Remove(NodeId(1)), Change::Promote(THIRD)];
     run(async {
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = start(dir.path(), |_, _| {}).await;
-        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
-        let mut leader = api(&nodes[0]).monitor().leader_status().await.unwrap();
-        leader.peers.iter_mut().for_each(|peer| peer.matched = leader.commit);
-        let old = NodeId(leader.id);
-        let new = NodeId(leader.peers[0].id);
-        let members = Configuration { learners: [new].into(), ..Configuration::of_voters([old]) };
-        let replacement = [Change::Remove(old), Change::Promote(new)];
-        for (measured, is_refused) in [(Space::Low, true), (Space::Ample, false)] {
-            // The first report is from before its snapshot.
-            let space = std::cell::Cell::new(Space::Ample);
+        for (measured, is_refused) in [(Obstacle::ShortOfSpace, true), (Obstacle::NotVoter, false)] {
+            // The first report is from before the log has arrived.
+            let earlier = std::cell::RefCell::new([Obstacle::NotVoter, Obstacle::Unmeasured].into_iter());
             let observe = || {
-                let mut leader = leader.clone();
-                leader.peers[0].space = space.replace(measured);
-                std::future::ready(Ok((leader, None)))
+                let mut reports = blank_reports(&leader);
+                reports.insert(THIRD, earlier.borrow_mut().next().unwrap_or(measured).into());
+                std::future::ready(Ok((leader.clone(), Some(reports))))
             };
             let checked = change_check::danger(&members, &replacement, &RealClock, async { Ok(()) }, observe);
             assert_eq!(checked.await.unwrap().is_some(), is_refused);
         }
-    });
-}
-
-#[test]
-fn a_cluster_that_refuses_puts_keeps_the_majority_that_can_delete() {
-    run(async {
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = start(dir.path(), |_, _| {}).await;
-        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
-        let mut leader = api(&nodes[0]).monitor().leader_status().await.unwrap();
-        leader.peers[0].space = Space::Low;
-        leader.peers[1].space = Space::Critical;
-        let health = ClusterHealth::of(Some(&leader), blank_reports(&leader));
-        let members = Configuration::of_voters((1..=3).map(NodeId));
-        let is_refused = |peer: usize| {
-            health.predict(&members, &[Change::Remove(NodeId(leader.peers[peer].id))]).danger.is_some()
-        };
-        assert_eq!([0, 1].map(is_refused), [true, false]);
     });
 }

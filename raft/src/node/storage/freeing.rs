@@ -30,6 +30,10 @@ impl<S: StateMachine> Storage<S> {
         self.space.window()
     }
 
+    pub(crate) fn fitting_entry_bytes(&self) -> u64 {
+        self.space.fitting_entry_bytes()
+    }
+
     pub(crate) fn measured_through(&self) -> Index {
         self.measured_through
     }

@@ -347,6 +347,14 @@ impl SpaceWatch {
         room_bytes / DISK_BYTES_PER_BYTE
     }
 
+    /// Entries of this total size do not change what the last measurement means.
+    pub(super) fn fitting_entry_bytes(&self) -> u64 {
+        let Some(unreserved_bytes) = self.unreserved_bytes() else { return u64::MAX };
+        let room_bytes =
+            if self.is_low() { self.spare_bytes() } else { unreserved_bytes - self.options.low_bytes };
+        room_bytes / WRITTEN_PART
+    }
+
     /// Whether a follower takes an entry of this size before its next measurement.
     ///
     /// The leader's window does not protect a follower that catches up: it gets the writes of many windows at once. They could fill

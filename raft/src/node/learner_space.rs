@@ -1,0 +1,54 @@
+//! Tells whether a learner knows yet how much disk space the cluster's state leaves it.
+//!
+//! A learner receives a log or a snapshot much faster than it applies it. Until it has, its disk looks emptier than it is going to
+//! be. If it got a vote in that time, the majority might come to need a member that is about to be full. So a learner is
+//! *unmeasured* until it has applied what it has received, and has then measured its disk.
+//!
+//! While clients write, some entries are always newer than the last measurement. They do not count as long as they surely fit.
+
+use crate::core::{Entry, Index, MachineState, NodeId, Raft};
+
+pub(super) struct LearnerSpace {
+    id: NodeId,
+    /// The entry that a measurement must include.
+    needed: Index,
+    /// The size of the entries that have arrived after that one.
+    later_bytes: u64,
+    /// The last entry that was applied before the newest finished measurement.
+    measured: Index,
+}
+
+impl LearnerSpace {
+    /// For a node that starts with a log up to `last`. It may not have applied any of it.
+    pub(super) const fn new(id: NodeId, last: Index) -> Self {
+        Self { id, needed: last, later_bytes: 0, measured: Index::ZERO }
+    }
+
+    pub(super) fn received(&mut self, entries: &[Entry]) {
+        self.later_bytes += entries.iter().map(Entry::size_bytes).sum::<u64>();
+    }
+
+    pub(super) const fn measured(&mut self, through: Index) {
+        self.measured = through;
+    }
+
+    /// Whether the last measurement of a node without a vote is out of date. By that one, entries of `fitting_bytes` surely fit.
+    pub(super) fn is_unmeasured(&mut self, raft: &Raft, fitting_bytes: u64) -> bool {
+        let last = raft.last_log_id().index;
+        // Until the log has reached the entry that adds this learner, more of the old data is to come.
+        let is_catching_up =
+            !raft.configuration().learners.contains(&self.id) || raft.machine() != MachineState::Current;
+        if is_catching_up || self.later_bytes > fitting_bytes {
+            self.needed = last;
+            self.later_bytes = 0;
+        }
+        // A new leader may have shortened the log.
+        self.needed = self.needed.max(raft.configuration_index()).min(last);
+        (is_catching_up || self.measured < self.needed) && !crate::mutant!("learner-skips-measurement")
+    }
+
+    /// Whether a measurement would now end the wait.
+    pub(super) fn is_measurement_due(&self, applied: Index) -> bool {
+        self.measured < self.needed && self.needed <= applied
+    }
+}

@@ -1,0 +1,177 @@
+//! Changes the members while some disks are small. A change must keep what works: all writes, or else the deletes.
+
+use std::collections::BTreeSet;
+
+use etcd::proto::etcdserverpb as pb;
+use kv::client::Writer;
+use kv::command::{Put, Txn, TxnOperation};
+use raft::core::{Configuration, NodeId, RoleName, Space};
+
+use super::StoreSteps;
+use crate::cluster::low_space_bytes;
+use crate::explain::Site;
+use crate::random::Random;
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, SECOND};
+use crate::workload::client::connect_as;
+use crate::workload::etcd_api;
+
+const NEW_VOTER: &str = "a new voter has disk space";
+const DELETES: &str = "a removal keeps the majority that can delete";
+
+/// How many of 1,000 runs check one of these rules.
+const CHECKED_PER_MILLE: u32 = 150;
+
+/// The data is long keys without values, because they have the largest cleanup reserve.
+const KEY_BYTES: usize = 500;
+const KEYS_PER_BATCH: usize = 4;
+const BATCHES: usize = 20;
+/// A learner with this much room above its low limit can receive the keys. But their reserve alone is 3.5 times their size.
+const SMALL_ROOM_BYTES: u64 = (3 * BATCHES * KEYS_PER_BATCH * KEY_BYTES) as u64;
+
+/// For how many election timeouts a learner with a small disk is watched.
+const WATCHED_TIMEOUTS: u64 = 8;
+
+impl StoreSteps<'_> {
+    /// Returns whether it has run. It leaves members full or paused, so nothing may follow it then.
+    pub(super) async fn member_space(&self, healed: &BTreeSet<u8>) -> Result<bool, Failure> {
+        let mut random = Random::stream(self.context.seed, "member space");
+        let members = self.members_of(healed);
+        let voters: BTreeSet<NodeId> = members.iter().map(|node| NodeId((*node).into())).collect();
+        let is_whole = |it: &Configuration| it.voters == voters && !it.is_joint() && it.joining.is_empty();
+        let is_possible = etcd_api::is_used(&self.context)
+            && self.context.scenario.leaders_can_last()
+            && self.cluster.configurations_in_play().iter().all(is_whole)
+            && members.iter().all(|node| self.has_newest_version(*node));
+        let Some(leader) = self.cluster.leader() else { return Ok(false) };
+        if !random.chance(CHECKED_PER_MILLE) || !is_possible {
+            return Ok(false);
+        }
+        let followers: Vec<u8> = members.into_iter().filter(|node| *node != leader).collect();
+        // With an odd number of voters, one more or one less changes who is needed.
+        let is_odd = followers.len().is_multiple_of(2);
+        match self.next_spare(leader) {
+            Some(new) => {
+                let is_promoted_by_hand = is_odd && random.chance(500);
+                self.write_long_keys(leader).await?;
+                let added = Box::pin(self.add_unstarted(leader, new, is_promoted_by_hand)).await?;
+                let paused = if is_promoted_by_hand { &followers[..followers.len() / 2] } else { &[] };
+                Box::pin(self.small_learner(healed, leader, paused, new, &added)).await?;
+            }
+            None if is_odd && !followers.is_empty() => {
+                Box::pin(self.removal_on_full_disks(leader, &followers)).await?;
+            }
+            None => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Members of the previous release do not report their health.
+    fn has_newest_version(&self, node: u8) -> bool {
+        self.kv_reader(node).is_some_and(|it| it.cluster_version() == kv::version::ClusterVersion::NEWEST)
+    }
+
+    async fn write_long_keys(&self, node: u8) -> Result<(), Failure> {
+        let client = connect_as(&self.context, 1, vec![format!("n{node}:client")], false, 10 * SECOND);
+        let put = |number| TxnOperation::Put(Put::new(format!("long/{number:0KEY_BYTES$}"), ""));
+        for batch in 0..BATCHES {
+            let success = (batch * KEYS_PER_BATCH..).take(KEYS_PER_BATCH).map(put).collect();
+            let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
+            let write = async { while client.txn(txn.clone()).await.is_err() {} };
+            if self.answer(HEAL_NS_MAX, write).await.is_none() {
+                return Err(self.stuck("long keys are written", HEAL_NS_MAX).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a learner whose disk is too small. Without the `paused` voters, the new majority would need it.
+    async fn small_learner(
+        &self,
+        healed: &BTreeSet<u8>,
+        node: u8,
+        paused: &[u8],
+        new: u8,
+        added: &pb::Member,
+    ) -> Result<(), Failure> {
+        let id = NodeId(new.into());
+        if added.is_learner {
+            self.context.invariants.rules().membership_safety.requested(id);
+        }
+        self.start_added(healed, new);
+        let free_bytes = low_space_bytes(&self.context.scenario) + SMALL_ROOM_BYTES;
+        self.note(&format!("n{new} starts with {free_bytes} bytes of disk space; paused: {paused:?}"));
+        self.cluster.machine(new).fill_disk(Some(free_bytes));
+        for voter in paused {
+            self.cluster.machine(*voter).pause();
+        }
+        let promote = async || {
+            if added.is_learner {
+                let request = pb::MemberPromoteRequest { id: added.id };
+                let _ =
+                    self.ask(node, |mut client| async move { client.member_promote(request).await }).await?;
+            }
+            let is_voter = self.cluster.configurations_in_play().iter().any(|it| it.is_voter(id));
+            Ok(is_voter.then_some(()))
+        };
+
+        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+        let end_ns = self.context.time.now_ns() + WATCHED_TIMEOUTS * timeout_ns;
+        while self.context.time.now_ns() < end_ns {
+            if promote().await?.is_some() {
+                let text =
+                    format!("n{new} gets a vote, although its {free_bytes} bytes are too few for the keys");
+                return Err(Failure::new(NEW_VOTER, text).at(Site::on(new)));
+            }
+            self.watch_until(self.context.time.now_ns() + timeout_ns / 10).await?;
+        }
+        self.note(&format!("n{new} gets a large disk"));
+        self.cluster.machine(new).fill_disk(None);
+        for voter in paused {
+            self.cluster.machine(*voter).resume();
+        }
+        self.insist(&format!("n{new} is a voter"), promote).await
+    }
+
+    /// Leaves a bare majority the space for deletes, and asks to remove one of it.
+    async fn removal_on_full_disks(&self, leader: u8, followers: &[u8]) -> Result<(), Failure> {
+        let (critical, low) = followers.split_at(followers.len() / 2);
+        let victim = low[0];
+        let Some(member) = self.listed(leader, victim).await? else { return Ok(()) };
+        self.note(&format!("all disks are low on space, and those of {critical:?} have none for deletes"));
+        let low_bytes = low_space_bytes(&self.context.scenario);
+        // The members free some space at first, and the other program takes that too.
+        for _ in 0..3 {
+            for node in followers.iter().chain([&leader]) {
+                let free_bytes = if critical.contains(node) { low_bytes * 3 / 8 } else { low_bytes * 3 / 4 };
+                self.cluster.machine(*node).fill_disk(Some(free_bytes));
+            }
+            let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+            self.watch_until(self.context.time.now_ns() + 2 * timeout_ns).await?;
+        }
+        let expected = Some(critical.to_vec());
+        if self.voters_without_space(leader).await != expected {
+            return Ok(());
+        }
+        let request = pb::MemberRemoveRequest { id: member.id };
+        let answer =
+            self.ask(leader, |mut client| async move { client.member_remove(request).await }).await?;
+        // A member may have freed space meanwhile, and the removal is then harmless.
+        if answer.is_ok() && self.voters_without_space(leader).await == expected {
+            let text = format!("n{victim} is removed, and {critical:?} have no space for deletes");
+            return Err(Failure::new(DELETES, text).at(Site::on(leader)));
+        }
+        Ok(())
+    }
+
+    /// The voters that have no space for deletes, as far as `leader` knows. `None` if it no longer leads.
+    async fn voters_without_space(&self, leader: u8) -> Option<Vec<u8>> {
+        let view = self.cluster.view(leader)?;
+        let status = self.answer(SECOND, view.raft().status()).await??;
+        let followers = status.core.peers.iter().map(|peer| (peer.id, peer.space));
+        let full = followers
+            .chain([(status.core.id, status.core.space)])
+            .filter(|(id, space)| *space == Space::Critical && status.configuration.is_voter(*id));
+        (status.core.role == RoleName::Leader).then(|| full.map(|(id, _)| id.0 as u8).collect())
+    }
+}
