@@ -193,6 +193,27 @@ async fn the_leader_can_be_replaced_through_another_member() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
+async fn adding_a_member_without_disk_space_ends_with_that_reason() {
+    let mut cluster = Cluster::of::<1>();
+    let node = cluster.start(1).await;
+    let [address] = addresses();
+    cluster.members.push((2, address.clone()));
+    let mut options = cluster.options(2).joining();
+    options.raft.space.low_bytes = 1 << 60;
+    let _new = tokio::spawn(Node::<Words>::start(options));
+    let error = loop {
+        let error = node.add_member(2, &address).await.unwrap_err();
+        // At first it does not listen.
+        if node.raft().membership().borrow().configuration.contains(NodeId(2)) {
+            break error;
+        }
+    };
+    assert!(error.to_string().contains("too little disk space"), "{error}");
+    assert_eq!(node.call("word".to_owned()).await.unwrap(), 1);
+}
+
+#[tokio::test]
 async fn a_command_that_cannot_be_read_again_is_refused() {
     /// Without `#[serde(default)]`, an empty list cannot be read.
     #[derive(Serialize, Deserialize)]

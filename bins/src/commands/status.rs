@@ -67,11 +67,13 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     }
     let all_answer = answers.iter().all(|answer| answer.report.is_ok());
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
+    let has_majority =
+        leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
     let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty());
     let has_problem =
         condition::has_damage(&conditions) || health.members.values().any(|it| !it.can(Ability::Store));
-    Ok(yes_if(reaches_source && has_leader && all_answer && is_one_cluster && !has_problem))
+    Ok(yes_if(reaches_source && has_leader && has_majority && all_answer && is_one_cluster && !has_problem))
 }
 
 /// The members that cannot be asked, because the cluster learns their addresses for clients only when they first run.

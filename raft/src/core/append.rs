@@ -106,7 +106,7 @@ impl Raft {
         let (space, damaged) = (self.shared.space, self.is_damaged());
         let leased = lease && !damaged && self.promise_lease();
         let state_behind =
-            self.shared.is_state_behind() || self.declines_handover_from(from) || self.declines_vote();
+            self.shared.is_state_behind() || self.declines_handover_from(from) || self.declines_promotion();
         let answer = MessageBody::HeartbeatResponse { round, leased, space, damaged, state_behind };
         self.shared.respond(from, answer);
     }

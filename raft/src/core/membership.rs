@@ -21,8 +21,8 @@
 //!   round, the learner must reach the entry that was the end of the log when the round started. Rounds become shorter
 //!   as the learner gets closer. When a round takes less than an election timeout, adding the voter cannot stop the
 //!   cluster for longer than an election would.
-//! - It lets such a learner wait until it has reported enough disk space for the commands that work now. A voter with a full disk
-//!   would enlarge the majority without helping it.
+//! - It lets such a learner wait until it has applied its log, and has then reported its disk space. One with too little waits on if its
+//!   vote would enlarge the majority, because it could not help that majority.
 //!
 //! Shown in `testdata/membership/`.
 
@@ -162,8 +162,8 @@ impl Raft {
             catch_up.tick(matched, last, round_ticks_max);
         }
         let Role::Leader(leader) = &self.role else { return };
-        let ready = leader.catching_up.iter().filter(|(id, catch_up)| self.may_vote(leader, **id, catch_up));
-        let changes: Vec<Change> = ready.map(|(id, _)| Change::Promote(*id)).collect();
+        let changes: Vec<Change> =
+            self.learners_to_promote(leader).into_iter().map(Change::Promote).collect();
         if !changes.is_empty() {
             // Refused during another change or a leadership transfer. The next tick tries again.
             crate::sometimes!("membership/learner-caught-up");
@@ -171,16 +171,31 @@ impl Raft {
         }
     }
 
-    /// Whether a joining learner has caught up, and has since reported that it has its state and enough disk space.
-    fn may_vote(&self, leader: &Leader, id: NodeId, catch_up: &CatchUp) -> bool {
-        let Some(progress) = leader.progress.get(&id) else { return false };
-        if progress.silent_ticks >= self.shared.config.election_timeout_ticks {
-            return false;
+    fn learners_to_promote(&self, leader: &Leader) -> Vec<NodeId> {
+        let mut with_space = Vec::new();
+        let mut full = None;
+        for (id, catch_up) in &leader.catching_up {
+            let Some(progress) = leader.progress.get(id) else { continue };
+            let answers = progress.silent_ticks < self.shared.config.election_timeout_ticks;
+            // A joining learner also reports `state_behind` until it has measured its disk.
+            let has_reported = progress.acked_round > catch_up.outdated_heartbeat && !progress.state_behind;
+            let is_ready = (catch_up.is_close && has_reported) || crate::mutant!("promoted-early");
+            if !answers || !is_ready {
+                continue;
+            }
+            if self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted")
+            {
+                with_space.push(*id);
+            } else {
+                full = Some(*id);
+            }
         }
-        let has_reported = progress.acked_round > catch_up.outdated_heartbeat && !progress.state_behind;
-        let has_space =
-            self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted");
-        (catch_up.is_close && has_reported && has_space) || crate::mutant!("promoted-early")
+        // With an even number of voters, one more leaves the size of the majority as it is.
+        let voters = self.shared.configurations.current().voters.len() + with_space.len();
+        if voters.is_multiple_of(2) {
+            with_space.extend(full);
+        }
+        with_space
     }
 }
 

@@ -46,7 +46,7 @@ impl Raft {
     }
 
     /// Whether the leader must be told not to promote this node yet. It promotes only `joining` learners by itself.
-    pub(super) fn declines_vote(&self) -> bool {
+    pub(super) fn declines_promotion(&self) -> bool {
         self.shared.is_unmeasured && self.shared.configurations.current().joining.contains(&self.shared.id())
     }
 
@@ -86,11 +86,13 @@ impl Raft {
             || !quorum::agrees(configuration, answers)
     }
 
-    /// Whether a node with this much space could store each kind of command that the cluster accepts now.
+    /// Whether a node with this much space could store each kind of command that a quorum has space for. A silent voter counts with
+    /// its last report, because it may only be restarting.
     pub(super) fn is_enough_for_new_voter(&self, leader: &Leader, space: Space) -> bool {
-        [Growth::Grows, Growth::Frees]
-            .into_iter()
-            .all(|growth| growth.fits(space) || !self.has_quorum_space(leader, growth))
+        let configuration = self.shared.configurations.current();
+        let works =
+            |growth: Growth| quorum::agrees(configuration, |id| growth.fits(self.space_of(leader, id)));
+        [Growth::Grows, Growth::Frees].into_iter().all(|growth| growth.fits(space) || !works(growth))
     }
 
     fn space_of(&self, leader: &Leader, id: NodeId) -> Space {

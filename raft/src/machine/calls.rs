@@ -272,11 +272,28 @@ impl Calls {
                 return Ok(Reply::Done(newest.into()));
             }
             Request::AddMember(id, address) => {
+                self.refuse_if_joining(id, address).await?;
                 self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
             }
             Request::RemoveMember(id) => self.raft.change_membership(vec![Change::Remove(id)]).await,
         };
         changed.map(|_| Reply::Nothing)
+    }
+
+    /// On the leader: answers a repeated request to add a learner. One with a small disk might wait for its vote for ever.
+    async fn refuse_if_joining(&self, id: NodeId, address: &str) -> Result<(), Reason> {
+        let membership = self.raft.membership().borrow().clone();
+        if !membership.committed || !membership.configuration.joining.contains(&id) {
+            return Ok(());
+        }
+        let Some(status) = self.raft.status().await else { return Ok(()) };
+        let Some(learner) = status.core.peers.iter().find(|peer| peer.id == id) else { return Ok(()) };
+        let is_fuller_than_leader = learner.space > status.core.space;
+        if !is_fuller_than_leader {
+            return Err(Reason::AlreadyMember(id));
+        }
+        let reason = "it is a learner, but has too little disk space; give it more, or remove it".to_owned();
+        Err(Reason::NotReady { id, address: address.to_owned(), reason })
     }
 
     /// Refuses the command of another member if it would stop this one.

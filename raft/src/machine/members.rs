@@ -57,6 +57,11 @@ async fn votes(calls: &Calls, id: NodeId, address: &str) -> Result<(), Reason> {
             None => {}
         }
         if now.since(logged) >= PROGRESS_INTERVAL {
+            // Only the leader knows the learner's disk space, and says so when it is asked to add it again.
+            let repeated = calls.change(|| Request::AddMember(id, address), Reason::AlreadyMember(id)).await;
+            if let Err(RequestError::NotDone(reason @ Reason::NotReady { .. })) = repeated {
+                return Err(reason);
+            }
             tracing::info!("member {} is still catching up", id.0);
             logged = now;
         }

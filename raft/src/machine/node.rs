@@ -322,7 +322,7 @@ impl<M: Machine> Node<M> {
     }
 
     /// Adds a member. Works on every member. Start the new one before, with [`Options::joining`]. Returns when it has
-    /// caught up and votes, which may take longer than [`Options::timeout`] as long as it answers.
+    /// caught up and votes, which may take longer than [`Options::timeout`] as long as it answers and has disk space.
     ///
     /// # Errors
     /// The member was not added, or the outcome is unknown: [`RaftHandle::membership`] shows it.

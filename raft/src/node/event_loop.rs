@@ -425,6 +425,7 @@ impl<S: StateMachine> EventLoop<S> {
                 let body = MessageBody::InstallSnapshot { meta: file.meta.clone() };
                 self.received.push(file);
                 self.step(Message { from, to: self.options.core.id, term, body });
+                self.update_learner_space();
             }
             Incoming::DiskFailed(reason) => return Some(StopReason::Failed(reason)),
             Incoming::Unreachable(peer) => self.raft.report_unreachable(peer),
@@ -473,7 +474,7 @@ impl<S: StateMachine> EventLoop<S> {
     fn update_learner_space(&mut self) {
         let is_unmeasured = self.options.space.low_bytes > 0
             && !self.raft.configuration().is_voter(self.options.core.id)
-            && self.learner_space.is_unmeasured(&self.raft, self.storage.fitting_entry_bytes());
+            && self.learner_space.update(&self.raft, self.storage.fitting_entry_bytes());
         if is_unmeasured && self.learner_space.is_measurement_due(self.storage.applied().index) {
             self.storage.measure_soon();
         }

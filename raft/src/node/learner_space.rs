@@ -32,8 +32,9 @@ impl LearnerSpace {
         self.measured = through;
     }
 
-    /// Whether the last measurement of a node without a vote is out of date. By that one, entries of `fitting_bytes` surely fit.
-    pub(super) fn is_unmeasured(&mut self, raft: &Raft, fitting_bytes: u64) -> bool {
+    /// Follows the log of a node without a vote, and returns whether it is unmeasured. By its last measurement, entries of
+    /// `fitting_bytes` surely fit.
+    pub(super) fn update(&mut self, raft: &Raft, fitting_bytes: u64) -> bool {
         let last = raft.last_log_id().index;
         // Until the log has reached the entry that adds this learner, more of the old data is to come.
         let is_catching_up =

@@ -8,7 +8,7 @@ use kv::command::{Put, Txn, TxnOperation};
 use raft::core::{Configuration, NodeId, RoleName, Space};
 
 use super::StoreSteps;
-use crate::cluster::low_space_bytes;
+use crate::cluster::{ballast_bytes, low_space_bytes};
 use crate::explain::Site;
 use crate::random::Random;
 use crate::report::Failure;
@@ -20,7 +20,7 @@ const NEW_VOTER: &str = "a new voter has disk space";
 const DELETES: &str = "a removal keeps the majority that can delete";
 
 /// How many of 1,000 runs check one of these rules.
-const CHECKED_PER_MILLE: u32 = 150;
+const CHECKED_PER_MILLE: u32 = 250;
 
 /// The data is long keys without values, because they have the largest cleanup reserve.
 const KEY_BYTES: usize = 500;
@@ -39,7 +39,9 @@ impl StoreSteps<'_> {
         let members = self.members_of(healed);
         let voters: BTreeSet<NodeId> = members.iter().map(|node| NodeId((*node).into())).collect();
         let is_whole = |it: &Configuration| it.voters == voters && !it.is_joint() && it.joining.is_empty();
-        let is_possible = etcd_api::is_used(&self.context)
+        // Only with an odd number of voters does one more or one less change who is needed.
+        let is_possible = !members.len().is_multiple_of(2)
+            && etcd_api::is_used(&self.context)
             && self.context.scenario.leaders_can_last()
             && self.cluster.configurations_in_play().iter().all(is_whole)
             && members.iter().all(|node| self.has_newest_version(*node));
@@ -48,20 +50,13 @@ impl StoreSteps<'_> {
             return Ok(false);
         }
         let followers: Vec<u8> = members.into_iter().filter(|node| *node != leader).collect();
-        // With an odd number of voters, one more or one less changes who is needed.
-        let is_odd = followers.len().is_multiple_of(2);
-        match self.next_spare(leader) {
-            Some(new) => {
-                let is_promoted_by_hand = is_odd && random.chance(500);
-                self.write_long_keys(leader).await?;
-                let added = Box::pin(self.add_unstarted(leader, new, is_promoted_by_hand)).await?;
-                let paused = if is_promoted_by_hand { &followers[..followers.len() / 2] } else { &[] };
-                Box::pin(self.small_learner(healed, leader, paused, new, &added)).await?;
-            }
-            None if is_odd && !followers.is_empty() => {
-                Box::pin(self.removal_on_full_disks(leader, &followers)).await?;
-            }
-            None => return Ok(false),
+        if let Some(new) = self.next_spare(leader) {
+            self.write_long_keys(leader).await?;
+            let added = Box::pin(self.add_unstarted(leader, new, random.chance(500))).await?;
+            let paused = if added.is_learner { &followers[..followers.len() / 2] } else { &[] };
+            Box::pin(self.small_learner(healed, leader, paused, new, &added)).await?;
+        } else if !followers.is_empty() {
+            Box::pin(self.removal_on_full_disks(leader, &followers)).await?;
         }
         Ok(true)
     }
@@ -99,7 +94,9 @@ impl StoreSteps<'_> {
             self.context.invariants.rules().membership_safety.requested(id);
         }
         self.start_added(healed, new);
-        let free_bytes = low_space_bytes(&self.context.scenario) + SMALL_ROOM_BYTES;
+        let free_bytes = low_space_bytes(&self.context.scenario)
+            + ballast_bytes(&self.context.scenario)
+            + SMALL_ROOM_BYTES;
         self.note(&format!("n{new} starts with {free_bytes} bytes of disk space; paused: {paused:?}"));
         self.cluster.machine(new).fill_disk(Some(free_bytes));
         for voter in paused {
@@ -154,10 +151,14 @@ impl StoreSteps<'_> {
             return Ok(());
         }
         let request = pb::MemberRemoveRequest { id: member.id };
-        let answer =
-            self.ask(leader, |mut client| async move { client.member_remove(request).await }).await?;
+        let _ = self.ask(leader, |mut client| async move { client.member_remove(request).await }).await?;
+        let is_removed = self
+            .cluster
+            .configurations_in_play()
+            .iter()
+            .any(|it| !it.voters.contains(&NodeId(victim.into())));
         // A member may have freed space meanwhile, and the removal is then harmless.
-        if answer.is_ok() && self.voters_without_space(leader).await == expected {
+        if is_removed && self.voters_without_space(leader).await == expected {
             let text = format!("n{victim} is removed, and {critical:?} have no space for deletes");
             return Err(Failure::new(DELETES, text).at(Site::on(leader)));
         }

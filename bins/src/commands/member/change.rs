@@ -83,7 +83,7 @@ impl Changing {
             health.members.entry(newcomer).or_default();
         }
         let prediction = health.predict(&view.membership.configuration, changes);
-        let danger = prediction.danger.clone();
+        let danger = lack_of_space(view, changes).or(prediction.danger.as_ref().map(Danger::to_string));
         if !self.global.json && prediction.dry_run.changes_voters() {
             let text = dry_run_text(&prediction);
             print(text.trim_end().as_bytes())?;
@@ -112,8 +112,13 @@ impl Changing {
         changes: Vec<Change>,
         made: impl Fn(&View) -> bool,
     ) -> Result<(), Failure> {
-        // Other members may have failed since the plan, or just before it.
+        // Other members may have failed since the plan, or just before it. A learner's disk may have proved too small.
         let configuration = &view.membership.configuration;
+        if !self.force
+            && let Some(lack) = lack_of_space(view, &changes)
+        {
+            return Err(refused(&lack));
+        }
         let collect = || view.collect_reports(&self.global);
         if !self.force
             && let Some(danger) = danger_with_reports(&self.client, configuration, &changes, collect).await?
@@ -218,21 +223,6 @@ impl Changing {
         Ok(None)
     }
 
-    /// The forecast has taken `new` for healthy. Refuses `changes` if its disk has proved too small, and the cluster would be worse off.
-    pub(super) fn expect_space(&self, view: &View, changes: &[Change], new: NodeId) -> Result<(), Failure> {
-        let health = view.health();
-        let Prediction { before, after, danger, .. } =
-            health.predict(&view.membership.configuration, changes);
-        let is_worse = danger.is_some() || after.may_fail() < before.may_fail();
-        if view.is_short_of_space(new) && is_worse && !self.force {
-            return Err(Failure::NotDone(format!(
-                "refused: node {} is short of disk space; give it more, and run the command again (--force skips this check)",
-                new.0
-            )));
-        }
-        Ok(())
-    }
-
     /// The failure of a command that has waited for `id` in vain.
     pub(super) async fn still_behind(&self, id: NodeId, what_then: &str) -> Failure {
         let is_short = View::of(&self.client).await.is_ok_and(|view| view.is_short_of_space(id));
@@ -269,7 +259,12 @@ impl Changing {
     }
 }
 
-fn refused(danger: &Danger) -> Failure {
+fn lack_of_space(view: &View, changes: &[Change]) -> Option<String> {
+    let NodeId(id) = view.health().too_small_learner(&view.membership.configuration, changes)?;
+    Some(format!("node {id} is short of disk space; give it more before it votes"))
+}
+
+fn refused(danger: &dyn std::fmt::Display) -> Failure {
     Failure::NotDone(format!("refused: {danger} (--force skips this check)"))
 }
 

@@ -72,7 +72,6 @@ fn is_same(member: Option<&Member>, addresses: &Addresses) -> bool {
         .is_some_and(|member| member.address == addresses.peer && client_address(member) == addresses.client)
 }
 
-/// The error for a new member that has not caught up in time.
 /// Adds a learner unless it is a member already. Returns the view afterwards.
 async fn add_learner(
     changing: &Changing,
@@ -163,7 +162,6 @@ async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         }
     }
     if view.role(id) != Some(MemberRole::Voter) {
-        changing.expect_space(&view, &changes, id)?;
         let made = |view: &View| view.role(id) == Some(MemberRole::Voter);
         changing.make(&view, changes, made).await?;
     }
@@ -245,7 +243,6 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         },
     };
     let changes = steps(&view, old, new);
-    changing.expect_space(&view, &changes, new)?;
 
     let made = |view: &View| view.role(old).is_none() && view.role(new).is_some();
     changing.make(&view, changes, made).await?;

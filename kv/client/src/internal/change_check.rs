@@ -68,7 +68,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
             // A report may be older than the leader's status. It counts if the learner already had the log at the look before.
             let is_measured =
                 confirmed_before.contains(id) && health.members.get(id).is_some_and(Health::knows_its_space);
-            if !is_measured && !raft::mutant!("learner-unmeasured") {
+            if !is_measured {
                 health.assume_full(*id);
             }
         }

@@ -125,6 +125,19 @@ impl ClusterHealth {
         }
     }
 
+    /// The learner that `changes` promote although it is short of space, if writes would stop or fewer members could fail.
+    ///
+    /// This is for a promotion that a person asks for. Joining learners are promoted by the leader, which has the same aim.
+    #[must_use]
+    pub fn too_small_learner(&self, configuration: &Configuration, changes: &[Change]) -> Option<NodeId> {
+        let Prediction { before, after, danger, .. } = self.predict(configuration, changes);
+        if danger.is_none() && after.may_fail() >= before.may_fail() {
+            return None;
+        }
+        let mut short = self.members.iter().filter(|(_, health)| health.has(Obstacle::ShortOfSpace));
+        short.find(|(id, _)| changes.contains(&Change::Promote(**id))).map(|(id, _)| *id)
+    }
+
     /// Why a membership change should not be made now, if only the members in `confirmed` count for the new majority.
     pub(super) fn danger(
         &self,

@@ -166,6 +166,7 @@ impl Health {
     #[must_use]
     pub fn knows_its_space(&self) -> bool {
         [Obstacle::Unmeasured, Obstacle::StateBehind, Obstacle::Unknown].into_iter().all(|it| !self.has(it))
+            || raft::mutant!("learner-unmeasured")
     }
 
     /// Why clients should not be sent to this member. The probes show it.

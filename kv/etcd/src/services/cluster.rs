@@ -169,7 +169,7 @@ impl cluster_server::Cluster for Cluster {
         if !matches!(member.role, MemberRole::Learner | MemberRole::Joining) {
             return Err(Error::NOT_LEARNER.into());
         }
-        if !self.is_in_sync(member.id).await? {
+        if !self.is_ready_to_vote(member.id).await? {
             return Err(Error::LEARNER_NOT_READY.into());
         }
         let members = self.change(Change::Promote(member.id)).await?;
@@ -178,12 +178,17 @@ impl cluster_server::Cluster for Cluster {
 }
 
 impl Cluster {
-    /// Whether a learner has nine tenths of the log, which is what etcd requires to promote it.
-    async fn is_in_sync(&self, id: NodeId) -> Result<bool, Status> {
+    /// Whether a learner has nine tenths of the log, which is what etcd requires to promote it, and a disk that is large enough.
+    async fn is_ready_to_vote(&self, id: NodeId) -> Result<bool, Status> {
         let leader = self.api.monitor().leader_status().await.map_err(|error| status(&error))?;
         let peer = leader.peers.iter().find(|peer| peer.id == id.0);
         // Rounded up, or one that has never started would be in sync with a short log.
         let enough = leader.last - leader.last / 10;
-        Ok(peer.is_some_and(|peer| peer.answers && peer.matched >= enough))
+        if !peer.is_some_and(|peer| peer.answers && peer.matched >= enough) {
+            return Ok(false);
+        }
+        let Some(why) = kv::internal::why_no_promotion(&self.api, id, &leader).await else { return Ok(true) };
+        tracing::warn!("refused to promote member {}: it {why}", id.0);
+        Ok(false)
     }
 }

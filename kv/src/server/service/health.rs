@@ -7,21 +7,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_client::internal::cluster_health::Reports;
+use kv_client::internal::cluster_health::{ClusterHealth, Reports};
 use kv_client::internal::health::{Ability, Health, Obstacle};
 use raft::clock;
-use raft::core::{NodeId, Space};
+use raft::core::{Change, NodeId, Space};
 use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES};
 use super::{Api, Service};
-use crate::wire::ServerReason;
+use crate::wire::{NodeReport, ServerReason};
 
 /// The pause before the leader is asked again how far a member has come.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The time that a member which has just started gets to connect to the others.
 const CONNECT_PAUSE: Duration = Duration::from_millis(300);
+
+/// The time that a learner with the whole log gets to measure its disk.
+const MEASURE_PAUSE: Duration = Duration::from_millis(300);
 
 /// How often a stream looks whether its member has started.
 const START_PAUSE: Duration = Duration::from_millis(300);
@@ -36,6 +39,24 @@ pub fn own_health(api: &Api) -> Health {
 /// checks no rights.
 pub async fn health_reports(api: &Api) -> Reports {
     api.service.health_reports().await
+}
+
+/// Why a learner that has the log should not be promoted yet: it does not know its disk space, or has too little.
+pub async fn why_no_promotion(api: &Api, learner: NodeId, leader: &NodeReport) -> Option<Obstacle> {
+    let service = &api.service;
+    let is_unmeasured = |reports: &Reports| reports.get(&learner).is_some_and(|it| !it.knows_its_space());
+    let mut reports = service.health_reports().await;
+    if is_unmeasured(&reports) {
+        clock::sleep(&*service.local.clock, MEASURE_PAUSE).await;
+        reports = service.health_reports().await;
+    }
+    if is_unmeasured(&reports) {
+        return reports.get(&learner)?.why_unhealthy();
+    }
+    let configuration = Arc::clone(&service.local.node()?.membership.borrow().configuration);
+    ClusterHealth::of(Some(leader), reports)
+        .too_small_learner(&configuration, &[Change::Promote(learner)])?;
+    Some(Obstacle::ShortOfSpace)
 }
 
 /// Whether the member behind `api` is [stranded](raft::internal::stranded), or takes long to start.

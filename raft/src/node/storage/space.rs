@@ -347,12 +347,10 @@ impl SpaceWatch {
         room_bytes / DISK_BYTES_PER_BYTE
     }
 
-    /// Entries of this total size do not change what the last measurement means.
+    /// Entries of this total size use at most half of the room above the low limit. Unlimited if there is no room to lose.
     pub(super) fn fitting_entry_bytes(&self) -> u64 {
-        let Some(unreserved_bytes) = self.unreserved_bytes() else { return u64::MAX };
-        let room_bytes =
-            if self.is_low() { self.spare_bytes() } else { unreserved_bytes - self.options.low_bytes };
-        room_bytes / WRITTEN_PART
+        let room_bytes = self.unreserved_bytes().and_then(|bytes| bytes.checked_sub(self.options.low_bytes));
+        room_bytes.map_or(u64::MAX, |bytes| bytes / DISK_BYTES_PER_BYTE / 2)
     }
 
     /// Whether a follower takes an entry of this size before its next measurement.

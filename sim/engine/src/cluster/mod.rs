@@ -28,7 +28,7 @@ use machine::MachineState;
 pub use machine::{Machine, Remains};
 pub use observer::{SnapshotTransfer, Watch};
 pub(crate) use options::recycled_max;
-pub use options::{data_dir, low_space_bytes};
+pub use options::{ballast_bytes, data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
 pub use probes::{LoggedError, other_process, take_errors, take_missing_bytes};
 use raft::core::{Configuration, Index, LogId, Member, NodeId, RoleName};

@@ -24,6 +24,11 @@ pub fn low_space_bytes(scenario: &Scenario) -> u64 {
     (64 << 10).max(4 * scenario.storage.segment_bytes)
 }
 
+/// The space that a node reserves for a start on a full disk.
+pub fn ballast_bytes(scenario: &Scenario) -> u64 {
+    draw("segments of ballast", 2, &[0, 8]) * scenario.storage.segment_bytes
+}
+
 /// How many files a log may keep for reuse in this run.
 pub(crate) fn recycled_max() -> usize {
     draw("recycled_max", 2, &[0, 1, 12])
@@ -46,7 +51,7 @@ pub(super) fn of_node(context: &RunContext, node: u8, seed: u64) -> NodeOptions 
     raft.space = SpaceOptions {
         low_bytes: low_space_bytes(scenario),
         critical_bytes: low_space_bytes(scenario) / 2,
-        ballast_bytes: draw("segments of ballast", 2, &[0, 8]) * storage.segment_bytes,
+        ballast_bytes: ballast_bytes(scenario),
         check_ticks: draw("check_ticks", 5, &[1, 2]),
     };
     raft.requests_max = draw_size("requests_max", 256, &[2, 16]);
