@@ -8,7 +8,7 @@ use kv::command::{Put, Txn, TxnOperation};
 use raft::core::{Configuration, NodeId, RoleName, Space};
 
 use super::StoreSteps;
-use crate::cluster::{ballast_bytes, low_space_bytes};
+use crate::cluster::{ballast_bytes, host, low_space_bytes};
 use crate::explain::Site;
 use crate::random::Random;
 use crate::report::Failure;
@@ -19,44 +19,57 @@ use crate::workload::etcd_api;
 const NEW_VOTER: &str = "a new voter has disk space";
 const DELETES: &str = "a removal keeps the majority that can delete";
 
-/// How many of 1,000 runs check one of these rules.
-const CHECKED_PER_MILLE: u32 = 250;
+/// How many of 1,000 runs check each rule, of the few that can.
+const SMALL_LEARNER_PER_MILLE: u32 = 700;
+const REMOVAL_PER_MILLE: u32 = 300;
 
 /// The data is long keys without values, because they have the largest cleanup reserve.
 const KEY_BYTES: usize = 500;
 const KEYS_PER_BATCH: usize = 4;
 const BATCHES: usize = 20;
-/// A learner with this much room above its low limit can receive the keys. But their reserve alone is 3.5 times their size.
-const SMALL_ROOM_BYTES: u64 = (3 * BATCHES * KEYS_PER_BATCH * KEY_BYTES) as u64;
+/// A learner with this much room above its low limit can receive the keys. But they and their reserve take 4.5 times their size.
+const SMALL_ROOM_BYTES: u64 = (4 * BATCHES * KEYS_PER_BATCH * KEY_BYTES) as u64;
 
-/// For how many election timeouts a learner with a small disk is watched.
-const WATCHED_TIMEOUTS: u64 = 8;
+/// Simulated states are tiny. This delay of a learner's measurements stands for the time that it takes to apply a real log.
+const MEASUREMENT_NS: u64 = SECOND;
+/// For how long a learner with a small disk is watched, and the pause between two requests to promote it.
+const WATCHED_NS: u64 = 5 * SECOND;
+const PAUSE_NS: u64 = SECOND / 5;
 
 impl StoreSteps<'_> {
     /// Returns whether it has run. It leaves members full or paused, so nothing may follow it then.
     pub(super) async fn member_space(&self, healed: &BTreeSet<u8>) -> Result<bool, Failure> {
         let mut random = Random::stream(self.context.seed, "member space");
-        let members = self.members_of(healed);
-        let voters: BTreeSet<NodeId> = members.iter().map(|node| NodeId((*node).into())).collect();
-        let is_whole = |it: &Configuration| it.voters == voters && !it.is_joint() && it.joining.is_empty();
+        let Some(leader) = self.cluster.leader() else { return Ok(false) };
+        let Some(configuration) = self.context.invariants.committed_configuration() else { return Ok(false) };
+        let voters = &configuration.voters;
+        let is_settled = |it: &Configuration| it.voters == *voters && !it.is_joint() && it.joining.is_empty();
         // Only with an odd number of voters does one more or one less change who is needed.
-        let is_possible = !members.len().is_multiple_of(2)
+        let is_possible = !voters.len().is_multiple_of(2)
             && etcd_api::is_used(&self.context)
             && self.context.scenario.leaders_can_last()
-            && self.cluster.configurations_in_play().iter().all(is_whole)
-            && members.iter().all(|node| self.has_newest_version(*node));
-        let Some(leader) = self.cluster.leader() else { return Ok(false) };
-        if !random.chance(CHECKED_PER_MILLE) || !is_possible {
+            && self.cluster.configurations_in_play().iter().all(is_settled)
+            && self.has_newest_version(leader);
+        if !is_possible {
             return Ok(false);
         }
-        let followers: Vec<u8> = members.into_iter().filter(|node| *node != leader).collect();
-        if let Some(new) = self.next_spare(leader) {
+        let mut followers = self.members_of(healed);
+        followers.retain(|node| *node != leader && voters.contains(&NodeId((*node).into())));
+        let Some((needed, others)) = followers.split_at_checked(voters.len() / 2) else { return Ok(false) };
+        // A spare machine knows only the first addresses of the others.
+        let has_moved = healed.iter().any(|node| self.context.network.last_move(host(*node)).is_some());
+        if let Some(new) = self.next_spare(leader)
+            && !has_moved
+            && random.chance(SMALL_LEARNER_PER_MILLE)
+        {
             self.write_long_keys(leader).await?;
             let added = Box::pin(self.add_unstarted(leader, new, random.chance(500))).await?;
-            let paused = if added.is_learner { &followers[..followers.len() / 2] } else { &[] };
+            let paused = if added.is_learner { others } else { &[] };
             Box::pin(self.small_learner(healed, leader, paused, new, &added)).await?;
-        } else if !followers.is_empty() {
-            Box::pin(self.removal_on_full_disks(leader, &followers)).await?;
+        } else if !others.is_empty() && random.chance(REMOVAL_PER_MILLE) {
+            Box::pin(self.removal_on_full_disks(leader, needed, others)).await?;
+        } else {
+            return Ok(false);
         }
         Ok(true)
     }
@@ -99,6 +112,7 @@ impl StoreSteps<'_> {
             + SMALL_ROOM_BYTES;
         self.note(&format!("n{new} starts with {free_bytes} bytes of disk space; paused: {paused:?}"));
         self.cluster.machine(new).fill_disk(Some(free_bytes));
+        self.cluster.machine(new).delay_measurements(MEASUREMENT_NS);
         for voter in paused {
             self.cluster.machine(*voter).pause();
         }
@@ -112,18 +126,21 @@ impl StoreSteps<'_> {
             Ok(is_voter.then_some(()))
         };
 
-        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
-        let end_ns = self.context.time.now_ns() + WATCHED_TIMEOUTS * timeout_ns;
+        let end_ns = self.context.time.now_ns() + WATCHED_NS;
         while self.context.time.now_ns() < end_ns {
+            if self.context.time.now_ns() >= end_ns - 2 * MEASUREMENT_NS {
+                self.cluster.machine(new).delay_measurements(0);
+            }
             if promote().await?.is_some() {
                 let text =
                     format!("n{new} gets a vote, although its {free_bytes} bytes are too few for the keys");
                 return Err(Failure::new(NEW_VOTER, text).at(Site::on(new)));
             }
-            self.watch_until(self.context.time.now_ns() + timeout_ns / 10).await?;
+            self.watch_until(self.context.time.now_ns() + PAUSE_NS).await?;
         }
         self.note(&format!("n{new} gets a large disk"));
         self.cluster.machine(new).fill_disk(None);
+        self.cluster.machine(new).delay_measurements(0);
         for voter in paused {
             self.cluster.machine(*voter).resume();
         }
@@ -131,15 +148,14 @@ impl StoreSteps<'_> {
     }
 
     /// Leaves a bare majority the space for deletes, and asks to remove one of it.
-    async fn removal_on_full_disks(&self, leader: u8, followers: &[u8]) -> Result<(), Failure> {
-        let (critical, low) = followers.split_at(followers.len() / 2);
+    async fn removal_on_full_disks(&self, leader: u8, low: &[u8], critical: &[u8]) -> Result<(), Failure> {
         let victim = low[0];
         let Some(member) = self.listed(leader, victim).await? else { return Ok(()) };
         self.note(&format!("all disks are low on space, and those of {critical:?} have none for deletes"));
         let low_bytes = low_space_bytes(&self.context.scenario);
         // The members free some space at first, and the other program takes that too.
         for _ in 0..3 {
-            for node in followers.iter().chain([&leader]) {
+            for node in low.iter().chain(critical).chain([&leader]) {
                 let free_bytes = if critical.contains(node) { low_bytes * 3 / 8 } else { low_bytes * 3 / 4 };
                 self.cluster.machine(*node).fill_disk(Some(free_bytes));
             }

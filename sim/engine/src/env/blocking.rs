@@ -52,6 +52,8 @@ pub struct SimBlocking {
     held_until_ns: Arc<AtomicU64>,
     /// The time that each job takes in addition if it syncs.
     sync_ns: Arc<AtomicU64>,
+    /// The same for each measurement of the free space.
+    measurement_ns: Arc<AtomicU64>,
 }
 
 struct Preemption {
@@ -104,6 +106,7 @@ impl SimBlocking {
             faults: None,
             held_until_ns: Arc::default(),
             sync_ns: Arc::default(),
+            measurement_ns: Arc::default(),
         }
     }
 
@@ -115,6 +118,11 @@ impl SimBlocking {
     /// Makes each job that syncs files take this much longer.
     pub(crate) fn with_syncs_of(self, sync_ns: Arc<AtomicU64>) -> Self {
         Self { sync_ns, ..self }
+    }
+
+    /// Makes each measurement of the free space take this much longer.
+    pub(crate) fn with_measurements_of(self, measurement_ns: Arc<AtomicU64>) -> Self {
+        Self { measurement_ns, ..self }
     }
 
     fn run(&self, worker: &'static str, (number, job): (u64, Job)) {
@@ -199,6 +207,10 @@ impl Blocking for SimBlocking {
                 let sync_ns = workers.sync_ns.load(Ordering::Relaxed);
                 if sync_ns > 0 && SYNCING.contains(&name) {
                     workers.time.sleep(random.between(sync_ns - sync_ns / 8, sync_ns)).await;
+                }
+                let measurement_ns = workers.measurement_ns.load(Ordering::Relaxed);
+                if measurement_ns > 0 && name == "space" {
+                    workers.time.sleep(measurement_ns).await;
                 }
                 while workers.held_until_ns.load(Ordering::Relaxed) > workers.time.now_ns()
                     && !["wal", "apply"].contains(&name)
