@@ -8,6 +8,7 @@
 mod link;
 mod session;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -165,6 +166,7 @@ impl Forwarder {
             let result = tokio::select! {
                 biased;
                 result = &mut attempt => result,
+                never = finish(&mut superseded) => match never {},
                 () = self.replaced(leader), if kind != Kind::AtMostOnce => {
                     raft::sometimes!("forward/leader-changed");
                     superseded = Some(attempt);
@@ -277,6 +279,19 @@ impl Forwarder {
         self.local.node().is_some_and(|node| node.leadership.has_changed().is_err())
             || (self.local.is_stopping() && is_alone())
     }
+}
+
+/// Lets the attempt at a former leader run to its end, and keeps its result.
+///
+/// An attempt on this member holds a permit to propose. If this member is elected again, the next attempt may wait for that permit.
+async fn finish(superseded: &mut Option<Attempt>) -> Infallible {
+    if let Some(attempt) = superseded
+        && !raft::mutant!("superseded-keeps-permit")
+    {
+        let result = attempt.as_mut().await;
+        *attempt = Box::pin(std::future::ready(result));
+    }
+    std::future::pending().await
 }
 
 /// The error for a reply that does not match its request.

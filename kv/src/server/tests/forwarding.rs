@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
 use raft::clock::RealClock;
 use raft::core::Change;
@@ -16,6 +17,7 @@ use super::*;
 use crate::command::OperationResult;
 use crate::dry_run::Danger;
 use crate::limits::LimitError;
+use crate::server::forward::{Forwarder, LocalAttempt, wrong_answer};
 use crate::state_machine::compressed::Compressed;
 use crate::version::ClusterVersion;
 
@@ -149,6 +151,35 @@ fn impatient_writers_reach_the_successor_of_a_silent_leader() {
             let written = async { while !matches!(attempt().await, Ok(Ok(_))) {} };
             clock::timeout(&RealClock, PATIENCE, written).await.unwrap();
         }
+    });
+}
+
+#[test]
+fn an_attempt_at_a_former_leader_gives_its_permit_back() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, _other] = three(dir.path(), 100).await;
+        // The attempt holds the receiver, as a real one holds its permit.
+        let (is_decided, permit) = tokio::sync::watch::channel(false);
+        let permit = Mutex::new(Some(permit));
+        let attempt: LocalAttempt = Box::new(move |_, _, _| {
+            let mut permit = permit.lock().unwrap().take().unwrap();
+            Box::pin(async move {
+                permit.changed().await.unwrap();
+                Err(wrong_answer())
+            })
+        });
+        let forwarder = Forwarder::new(Arc::clone(&old.node.server.service.local), attempt);
+        let mut call = Box::pin(forwarder.call(RequestBody::Membership));
+        assert!(call.as_mut().now_or_never().is_none());
+
+        let next = Some(new.node.raft().id());
+        old.node.raft().transfer_leadership(next).await.unwrap();
+        old.node.raft().leadership().wait_for(|now| now.leader == next).await.unwrap();
+        assert!(call.as_mut().now_or_never().is_none());
+        is_decided.send(true).unwrap();
+        assert!(call.as_mut().now_or_never().is_none());
+        assert!(is_decided.is_closed());
     });
 }
 
