@@ -107,7 +107,7 @@ impl<S: StateMachine> EventLoop<S> {
         let timeout_ticks = options.core.election_timeout_ticks;
         Self {
             conflicts,
-            learner_space: LearnerSpace::new(options.core.id, raft.last_log_id().index),
+            learner_space: LearnerSpace::new(options.core.id),
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),

@@ -10,6 +10,8 @@ use crate::core::{Entry, Index, MachineState, NodeId, Raft};
 
 pub(super) struct LearnerSpace {
     id: NodeId,
+    /// Whether old data was still to come at the last update. True at a start, because the log may not be applied.
+    was_catching_up: bool,
     /// The entry that a measurement must include.
     needed: Index,
     /// The size of the entries that have arrived after that one.
@@ -19,9 +21,8 @@ pub(super) struct LearnerSpace {
 }
 
 impl LearnerSpace {
-    /// For a node that starts with a log up to `last`. It may not have applied any of it.
-    pub(super) const fn new(id: NodeId, last: Index) -> Self {
-        Self { id, needed: last, later_bytes: 0, measured: Index::ZERO }
+    pub(super) const fn new(id: NodeId) -> Self {
+        Self { id, was_catching_up: true, needed: Index::ZERO, later_bytes: 0, measured: Index::ZERO }
     }
 
     pub(super) fn received(&mut self, entries: &[Entry]) {
@@ -39,17 +40,54 @@ impl LearnerSpace {
         // Until the log has reached the entry that adds this learner, more of the old data is to come.
         let is_catching_up =
             !raft.configuration().learners.contains(&self.id) || raft.machine() != MachineState::Current;
-        if is_catching_up || self.later_bytes > fitting_bytes {
+        if is_catching_up || self.was_catching_up || self.later_bytes > fitting_bytes {
             self.needed = last;
             self.later_bytes = 0;
         }
+        self.was_catching_up = is_catching_up;
         // A new leader may have shortened the log.
-        self.needed = self.needed.max(raft.configuration_index()).min(last);
+        self.needed = self.needed.min(last);
         (is_catching_up || self.measured < self.needed) && !crate::mutant!("learner-skips-measurement")
     }
 
     /// Whether a measurement would now end the wait.
     pub(super) fn is_measurement_due(&self, applied: Index) -> bool {
         self.measured < self.needed && self.needed <= applied
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Boot, Config, Configuration, HardState, LogId, Term};
+
+    const ID: NodeId = NodeId(2);
+
+    /// A learner that has applied the entries up to `index`, and has dropped them.
+    fn learner_at(index: u64) -> Raft {
+        let mut configuration = Configuration::of_voters([NodeId(1), ID]);
+        configuration.voters.remove(&ID);
+        configuration.learners.insert(ID);
+        let last = LogId { term: Term(1), index: Index(index) };
+        let boot = Boot {
+            hard_state: HardState { term: Term(1), voted_for: None },
+            prev: last,
+            applied: last,
+            ..Boot::new(configuration)
+        };
+        Raft::new(Config::new(ID), boot).unwrap()
+    }
+
+    #[test]
+    fn a_learner_stays_measured_while_new_entries_surely_fit() {
+        let mut space = LearnerSpace::new(ID);
+        assert!(space.update(&learner_at(5), 100));
+        space.measured(Index(5));
+        space.later_bytes = 100;
+        assert!(!space.update(&learner_at(8), 100));
+        space.later_bytes = 101;
+        assert!(space.update(&learner_at(9), 100));
+        space.measured(Index(9));
+        assert!(!space.update(&learner_at(10), 100));
     }
 }

@@ -93,6 +93,14 @@ impl Changing {
             if let Some(danger) = &danger {
                 eprintln!("raftkv: this would be refused: {danger}");
             }
+            for (id, member) in &health.members {
+                if changes.contains(&Change::Promote(*id)) && !member.knows_its_space() {
+                    eprintln!(
+                        "raftkv: node {} still catches up; it is refused if its disk proves too small",
+                        id.0
+                    );
+                }
+            }
             return Ok(Verdict::Stop { safe: danger.is_none() });
         }
         match danger {
