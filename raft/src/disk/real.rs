@@ -232,12 +232,19 @@ impl Disk for RealDisk {
             }
             return Ok(0);
         }
+        // A file system without a limit, such as tmpfs with `size=0`, reports no blocks at all.
+        if stat.f_blocks == 0 {
+            return Ok(UNLIMITED_BYTES);
+        }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }
 
 /// A segment, a checkpoint and a snapshot each need a few new files.
 const FREE_INODES_MIN: u64 = 16;
+
+/// The free space of a file system without a limit. It is small enough for sums.
+const UNLIMITED_BYTES: u64 = 1 << 50;
 
 /// Tries to create a file without a name, which is gone when it is closed.
 #[cfg(target_os = "linux")]
