@@ -258,6 +258,16 @@ fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Identi
     for name in [IDENTITY_FILE, COPY_FILE] {
         match read(disk, dir.join(name)) {
             Ok(Some(found)) if found == *identity => continue,
+            // The first file comes from elsewhere. The log will refuse this start, and only the copy can repair that.
+            Ok(Some(copy))
+                if identity.log_created && copy.log_created && is_current(disk, dir, &copy, false)? =>
+            {
+                tracing::error!(
+                    dir = %dir.display(),
+                    "the log belongs to {COPY_FILE}, and not to {IDENTITY_FILE}; move {IDENTITY_FILE} away, and start again"
+                );
+                continue;
+            }
             Ok(_) if name == COPY_FILE => {}
             Err(error @ IdentityError::Io { .. }) => return Err(error),
             _ => {

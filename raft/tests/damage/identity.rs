@@ -60,6 +60,20 @@ fn a_stale_copy_is_never_used() {
 }
 
 #[test]
+fn a_foreign_identity_does_not_replace_the_copy_that_the_log_confirms() {
+    let member = Member::with(&entries(1, 1..=3));
+    let dir = member.dir.path();
+    let path = dir.join(IDENTITY_FILE);
+    identity::store(&RealDisk, dir, &Identity { incarnation: 12, ..formed() }).unwrap();
+    let foreign = std::fs::read(&path).unwrap();
+    identity::store(&RealDisk, dir, &formed()).unwrap();
+    std::fs::write(&path, foreign).unwrap();
+    identity::open(&RealDisk, dir, OWNER.member, 1).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(identity::open(&RealDisk, dir, OWNER.member, 1).unwrap(), formed());
+}
+
+#[test]
 fn the_copy_also_counts_before_the_first_log() {
     let (dir, recovered) = (tempfile::tempdir().unwrap(), Identity { log_created: false, ..formed() });
     identity::store(&RealDisk, dir.path(), &recovered).unwrap();
