@@ -188,6 +188,12 @@ pub fn damaged_outlines(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| dir.join(name)).into_iter().filter(is_damaged).collect()
 }
 
+/// Whether the outline was written on another disk than the one with this incarnation.
+#[must_use]
+pub fn is_outline_foreign(disk: &dyn Disk, dir: &Path, incarnation: u64) -> bool {
+    decode(disk, &dir.join(HISTORY_FILE)).is_some_and(|(owner, _)| owner != incarnation)
+}
+
 impl History {
     /// Reads the outline at a start, and writes both files again unless they agree.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Self> {
@@ -197,6 +203,11 @@ impl History {
         let history = Self::load(disk, dir, incarnation);
         let [file, copy] =
             [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| read(disk, &dir.join(name), incarnation));
+        if file.is_none() && is_outline_foreign(disk, dir, incarnation) {
+            tracing::warn!(
+                "the file {HISTORY_FILE} belongs to another member, and is ignored; that is normal after a recovery"
+            );
+        }
         if file == copy {
             return Ok(history);
         }

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use raft::core::LogId;
 use raft::datadir;
 use raft::identity::{self, IDENTITY_FILE, IdentityError};
-use raft::internal::{damaged_outlines, find_outdated_log, inspect_member_log};
+use raft::internal::{
+    damaged_outlines, damaged_trailer, find_outdated_log, inspect_member_log, is_outline_foreign,
+};
 use raft::recovery::Damage;
 use raft::snapshot::{self, open_despite_damaged_links, restore_dir, verify_backup};
 use raft::wal::{self, WalError, WalIdentity};
@@ -158,6 +160,8 @@ impl Check<'_> {
         let seen = inspect_member_log(disk, path, store)?;
         if let Some(fault) = &seen.fault {
             self.found(&fault.path, format!("it is damaged at offset {} ({})", fault.offset, fault.reason));
+        } else if let Some(segment) = damaged_trailer(disk, logs)? {
+            self.found(&segment, "its trailer is damaged");
         }
         let snapshot = self.last_in_snapshots(&path.join(datadir::SNAPSHOTS))?;
         // This is no witness of the log: an interrupted recovery may have taken its entries from other members.
@@ -174,6 +178,12 @@ impl Check<'_> {
             self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
         }
         let Ok(Some(identity)) = identity::load(&**disk, path) else { return Ok(()) };
+        // A recovered member keeps its former outline until it commits an entry.
+        let origin = identity.cluster.as_ref().and_then(|record| record.origin);
+        let has_committed = origin.is_none() || store.index > seen.prev.index;
+        if has_committed && is_outline_foreign(&**disk, path, identity.incarnation) {
+            self.found(&path.join(datadir::HISTORY), "it belongs to another member than the identity");
+        }
         let WalIdentity { cluster, member, incarnation } = seen.identity;
         if identity.cluster.as_ref().is_some_and(|record| record.cluster != cluster) {
             self.found(logs, "it belongs to another cluster than the identity");

@@ -195,6 +195,25 @@ fn read(
     })
 }
 
+/// The newest segment of a stopped member's log, if its trailer is destroyed. The log still opens if its last write shows its end.
+///
+/// # Errors
+/// The disk failed.
+pub fn damaged_trailer(disk: &SharedDisk, dir: &Path) -> Result<Option<PathBuf>, WalError> {
+    let Some(extent) = Extent::among(&disk.list(dir).during("list", dir)?) else { return Ok(None) };
+    let newest = list(disk, dir)?.into_iter().max();
+    let Some((sequence, name)) = newest.filter(|(sequence, _)| *sequence == extent.newest) else {
+        return Ok(None);
+    };
+    let path = dir.join(name);
+    let file = disk.open(&path, OpenMode::Read).during("open", &path)?;
+    let file_bytes = file.len().during("get the length of", &path)?;
+    let mut files = Files { may_lack_configurations: true, ..Files::default() };
+    files.add(path.clone(), sequence, file)?;
+    let is_missing = files.segments.iter().any(|found| Trailer::read(&*found.file, found.salt).is_none());
+    Ok((is_missing && Trailer::required_at(extent.bytes, file_bytes).is_some()).then_some(path))
+}
+
 fn look_at(found: &Found) -> Result<SegmentInspection, WalError> {
     let bytes = Content::read(&*found.file, &found.path)?.bytes;
     Ok(SegmentInspection {

@@ -54,7 +54,7 @@ mod extent;
 mod folder;
 mod format;
 mod history;
-mod inspect;
+pub(crate) mod inspect;
 mod log_end;
 mod older_copy;
 mod reader;

@@ -63,6 +63,24 @@ fn a_lost_store_stays_while_it_has_the_last_copy_of_a_missing_link() {
 }
 
 #[test]
+fn a_check_finds_a_destroyed_trailer_and_the_outline_of_another_member() {
+    run(async {
+        let mut members = Members::new(2).await;
+        members.stop(0).await;
+        members.stop(1).await;
+        assert_eq!(members.findings(), [""; 0]);
+        std::fs::copy(members.path(1, "history"), members.path(0, "history")).unwrap();
+        let log = raft::wal::inspect(&members.shared_disk(), &members.path(0, "logs")).unwrap();
+        let newest = &log.segments.last().unwrap().path;
+        let mut bytes = std::fs::read(newest).unwrap();
+        bytes.last_chunk_mut::<4096>().unwrap().fill(0xa5);
+        std::fs::write(newest, bytes).unwrap();
+        let expected = ["its trailer is damaged", "it belongs to another member than the identity"];
+        assert_eq!(members.findings(), expected);
+    });
+}
+
+#[test]
 fn the_background_check_has_a_damaged_snapshot_replaced() {
     run(async {
         let mut members = Members::new(1).await;
