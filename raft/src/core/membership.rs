@@ -21,8 +21,8 @@
 //!   round, the learner must reach the entry that was the end of the log when the round started. Rounds become shorter
 //!   as the learner gets closer. When a round takes less than an election timeout, adding the voter cannot stop the
 //!   cluster for longer than an election would.
-//! - It lets such a learner wait until it has applied its log, and has then reported its disk space. One with too little waits on if its
-//!   vote would enlarge the majority, because it could not help that majority.
+//! - It lets such a learner wait until it has applied its log, and has then reported its disk space. One that lacks the space for
+//!   commands that work now waits on if its vote would enlarge the majority, because it could not help that majority.
 //!
 //! Shown in `testdata/membership/`.
 

@@ -99,6 +99,7 @@ pub enum MessageBody {
         /// The follower lost entries that it had acknowledged. The leader asks how far its log still matches.
         damaged: bool,
         /// Its state machine is too far behind to serve clients, or it has a higher priority and cannot lead now. It is no successor then.
+        /// A joining learner also sets this until it has measured its disk.
         state_behind: bool,
     },
     /// A whole snapshot has arrived (§5.3).

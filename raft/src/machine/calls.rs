@@ -283,13 +283,16 @@ impl Calls {
     /// On the leader: answers a repeated request to add a learner. One with a small disk might wait for its vote for ever.
     async fn refuse_if_joining(&self, id: NodeId, address: &str) -> Result<(), Reason> {
         let membership = self.raft.membership().borrow().clone();
-        if !membership.committed || !membership.configuration.joining.contains(&id) {
+        let configuration = &membership.configuration;
+        let is_same = configuration.nodes.get(&id).is_some_and(|member| member.address == address);
+        if !membership.committed || !configuration.joining.contains(&id) || !is_same {
             return Ok(());
         }
         let Some(status) = self.raft.status().await else { return Ok(()) };
         let Some(learner) = status.core.peers.iter().find(|peer| peer.id == id) else { return Ok(()) };
         let is_fuller_than_leader = learner.space > status.core.space;
-        if !is_fuller_than_leader {
+        let enlarges_majority = !configuration.voters.len().is_multiple_of(2);
+        if !is_fuller_than_leader || !enlarges_majority {
             return Err(Reason::AlreadyMember(id));
         }
         let reason = "it is a learner, but has too little disk space; give it more, or remove it".to_owned();

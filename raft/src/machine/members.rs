@@ -31,6 +31,7 @@ async fn votes(calls: &Calls, id: NodeId, address: &str) -> Result<(), Reason> {
     let not_ready =
         |reason: &str| Reason::NotReady { id, address: address.to_owned(), reason: reason.to_owned() };
     let (mut heard, mut logged) = (calls.clock.now(), calls.clock.now());
+    let mut was_unready = false;
     loop {
         calls.catch_up().await?;
         let membership = calls.raft.membership().borrow().clone();
@@ -59,8 +60,12 @@ async fn votes(calls: &Calls, id: NodeId, address: &str) -> Result<(), Reason> {
         if now.since(logged) >= PROGRESS_INTERVAL {
             // Only the leader knows the learner's disk space, and says so when it is asked to add it again.
             let repeated = calls.change(|| Request::AddMember(id, address), Reason::AlreadyMember(id)).await;
-            if let Err(RequestError::NotDone(reason @ Reason::NotReady { .. })) = repeated {
-                return Err(reason);
+            match repeated {
+                Err(RequestError::NotDone(reason @ Reason::NotReady { .. })) if was_unready => {
+                    return Err(reason);
+                }
+                // A snapshot takes space for a moment, and a probe can fail. So only the second such answer counts.
+                _ => was_unready = matches!(repeated, Err(RequestError::NotDone(Reason::NotReady { .. }))),
             }
             tracing::info!("member {} is still catching up", id.0);
             logged = now;

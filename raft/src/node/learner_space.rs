@@ -4,7 +4,8 @@
 //! be. If it got a vote in that time, the majority might come to need a member that is about to be full. So a learner is
 //! *unmeasured* until it has applied what it has received, and has then measured its disk.
 //!
-//! While clients write, some entries are always newer than the last measurement. They do not count as long as they surely fit.
+//! While clients write, some entries are always newer than any measurement. So the learner becomes unmeasured again only when
+//! so many have arrived that they might not fit.
 
 use crate::core::{Entry, Index, MachineState, NodeId, Raft};
 

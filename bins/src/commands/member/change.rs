@@ -36,6 +36,8 @@ pub(super) struct Changing {
     global: GlobalArgs,
     /// The dry run, for the answer in JSON.
     dry_run: Option<Prediction>,
+    /// Why the dry run speaks against the change.
+    objection: Option<String>,
 }
 
 /// Whether to continue after the dry run.
@@ -55,6 +57,7 @@ impl Changing {
             force: args.force,
             global: global.clone(),
             dry_run: None,
+            objection: None,
         })
     }
 
@@ -89,6 +92,7 @@ impl Changing {
             print(text.trim_end().as_bytes())?;
         }
         self.dry_run = Some(prediction);
+        self.objection.clone_from(&danger);
         if self.dry_run_only {
             if let Some(danger) = &danger {
                 eprintln!("raftkv: this would be refused: {danger}");
@@ -204,7 +208,7 @@ impl Changing {
     }
 
     /// Waits until `id` has caught up (§4.2.1), and knows whether its disk is large enough. The view has the members' reports.
-    pub(super) async fn wait_for_log(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
+    pub(super) async fn wait_for_learner(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
         let began = RealClock.now();
         let mut rounds = Rounds::default();
         let mut has_log = |view: &View| {
@@ -250,16 +254,22 @@ impl Changing {
         };
         answer["done"] = text.into();
         if let Some(dry_run) = &self.dry_run {
-            answer["dry_run"] = dry_run_json(dry_run);
+            answer["dry_run"] = self.plan_json(dry_run);
         }
         print_json(&answer)
+    }
+
+    fn plan_json(&self, prediction: &Prediction) -> serde_json::Value {
+        let mut json = dry_run_json(prediction);
+        json["danger"] = self.objection.clone().into();
+        json
     }
 
     /// Prints the result of a dry run.
     pub(super) fn print_plan(&self) -> Result<(), Failure> {
         match &self.dry_run {
             Some(dry_run) if self.global.json => {
-                print_json(&serde_json::json!({ "dry_run": dry_run_json(dry_run) }))
+                print_json(&serde_json::json!({ "dry_run": self.plan_json(dry_run) }))
             }
             Some(prediction) if !prediction.dry_run.changes_voters() => print(b"the voters do not change"),
             _ => Ok(()),

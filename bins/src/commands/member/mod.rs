@@ -156,7 +156,7 @@ async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         return Ok(yes_if(safe));
     }
     if !args.change.force {
-        match changing.wait_for_log(id, args.wait.wait).await? {
+        match changing.wait_for_learner(id, args.wait.wait).await? {
             Some(later) => view = later,
             None => return Err(changing.still_behind(id, "run the command again later").await),
         }
@@ -237,7 +237,7 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
     let view = add_learner(&changing, view, &args.new, false).await?;
     let view = match view.role(new) {
         Some(MemberRole::Voter) => view,
-        _ => match changing.wait_for_log(new, args.wait.wait).await? {
+        _ => match changing.wait_for_learner(new, args.wait.wait).await? {
             Some(view) => view,
             None => return Err(changing.still_behind(new, "run the command again later").await),
         },

@@ -44,19 +44,21 @@ pub async fn health_reports(api: &Api) -> Reports {
 /// Why a learner that has the log should not be promoted yet: it does not know its disk space, or has too little.
 pub async fn why_no_promotion(api: &Api, learner: NodeId, leader: &NodeReport) -> Option<Obstacle> {
     let service = &api.service;
-    let is_unmeasured = |reports: &Reports| reports.get(&learner).is_some_and(|it| !it.knows_its_space());
+    let health_in = |reports: &Reports| reports.get(&learner).cloned().unwrap_or(Obstacle::Unknown.into());
     let mut reports = service.health_reports().await;
-    if is_unmeasured(&reports) {
+    if !health_in(&reports).knows_its_space() {
         clock::sleep(&*service.local.clock, MEASURE_PAUSE).await;
         reports = service.health_reports().await;
     }
-    if is_unmeasured(&reports) {
-        return reports.get(&learner)?.why_unhealthy();
+    let health = health_in(&reports);
+    if !health.knows_its_space() {
+        return health.why_unhealthy();
     }
-    let configuration = Arc::clone(&service.local.node()?.membership.borrow().configuration);
-    ClusterHealth::of(Some(leader), reports)
-        .too_small_learner(&configuration, &[Change::Promote(learner)])?;
-    Some(Obstacle::ShortOfSpace)
+    let Some(node) = service.local.node() else { return Some(Obstacle::Unknown) };
+    let configuration = Arc::clone(&node.membership.borrow().configuration);
+    let cluster = ClusterHealth::of(Some(leader), reports);
+    let is_too_small = cluster.too_small_learner(&configuration, &[Change::Promote(learner)]).is_some();
+    is_too_small.then_some(Obstacle::ShortOfSpace)
 }
 
 /// Whether the member behind `api` is [stranded](raft::internal::stranded), or takes long to start.
