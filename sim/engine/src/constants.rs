@@ -57,6 +57,14 @@ pub fn are_many_unusual() -> bool {
     })
 }
 
+/// Whether the nodes have used this constant of theirs with a value of at most `max`. It must be one that can be drawn down to 1.
+pub fn is_at_most(name: &str, max: u64) -> bool {
+    RUN.with_borrow(|run| {
+        let mut drawn = run.iter().flat_map(|run| &run.drawn);
+        drawn.any(|((_, its), at)| *its == name && at.is_some_and(|at| SMALL[at] <= max))
+    })
+}
+
 /// The value of a constant in this run: `usual`, or one of `others`.
 pub fn draw<T: Copy + Debug>(name: &'static str, usual: T, others: &[T]) -> T {
     choose((0, name), usual, others, Kind::Other)

@@ -39,6 +39,7 @@ use parking_lot::Mutex;
 use self::client::{HarshClient, KEY_END, key_name};
 use crate::app::{Workload, WorkloadSetup};
 use crate::check::conservation;
+use crate::constants::is_at_most;
 use crate::plan::Operation;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND, Simulation, Stage};
@@ -52,7 +53,7 @@ const FIRST_OWN_ID: u32 = 1_000_000;
 /// The timeout of the steps' requests. It lasts for the slowest disks.
 const TIMEOUT_NS: u64 = 60 * SECOND;
 
-/// With all extremes, a step of the cleanup removes one version, and a full disk has thousands.
+/// At its slowest, a step of the cleanup removes one to four versions, and a full disk has thousands.
 const EXTREME_CLEANUP_NS_MAX: u64 = 10 * HEAL_NS_MAX;
 /// With the smallest batches, a step of a snapshot writes one row. One that has begun before the delete must end first.
 const SNAPSHOT_STEPS_MAX: u64 = 5_000;
@@ -224,7 +225,9 @@ impl HarshSteps<'_> {
     /// The same if that takes a cleanup of all keys.
     async fn until_cleaned(&self, rule: &str, fault: impl Fn() -> Option<String>) -> Result<(), Failure> {
         let scenario = &self.context.scenario;
-        let cleanup_ns = if scenario.extreme { EXTREME_CLEANUP_NS_MAX } else { HEAL_NS_MAX };
+        let is_slowest =
+            scenario.extreme || (is_at_most("TRIM_VERSIONS", 2) && is_at_most("TRIMS_PER_STEP", 2));
+        let cleanup_ns = if is_slowest { EXTREME_CLEANUP_NS_MAX } else { HEAL_NS_MAX };
         let snapshot_ns = SNAPSHOT_STEPS_MAX * scenario.job_delays.snapshot.typical_ns();
         self.right_within(cleanup_ns + snapshot_ns, rule, fault).await
     }
