@@ -62,6 +62,8 @@ enum Neighbour {
     FillsAll,
     /// The same, but the leader does not see it on its own disk.
     FillsFollowers,
+    /// The same on the leader's disk alone. A majority still has its reserve, so the delete must work.
+    FillsLeader,
 }
 
 struct Filling<'a> {
@@ -127,6 +129,10 @@ impl HarshSteps<'_> {
         let (key_bytes, value_bytes) = *random.pick(&SHAPES);
         let mut neighbour =
             *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
+        let is_leader_filled = Random::stream(self.context.seed, "a full leader").chance(300);
+        if is_leader_filled && members.len() >= 3 && !matches!(neighbour, Neighbour::Nothing) {
+            neighbour = Neighbour::FillsLeader;
+        }
         let mut filling = Filling {
             steps: self,
             members,
@@ -246,6 +252,11 @@ impl Filling<'_> {
                     .await?;
                 self.neighbour_leaves(&capacities);
             }
+            Neighbour::FillsLeader => {
+                self.delete_beside_neighbour(&self.steps.cluster.leader().into_iter().collect()).await?;
+                self.delete_keys().await?;
+                self.neighbour_leaves(&capacities);
+            }
             Neighbour::FillsFollowers => {
                 let leader = self.steps.cluster.leader();
                 let followers = self.members.iter().copied().filter(|node| Some(*node) != leader).collect();
@@ -253,15 +264,7 @@ impl Filling<'_> {
                 self.neighbour_leaves(&capacities);
             }
         }
-        if self.variant == Some(Variant::OldValues) {
-            self.repeat("the keys are deleted and returned", async || self.delete_with_old_values().await)
-                .await?;
-            // A checkpoint comes before the response is acknowledged.
-            self.pause(6 * SECOND).await?;
-        } else if self.lease.is_none() {
-            self.insist("the keys are deleted", delete(KeyRange::Prefix(self.deleted.into()))).await?;
-        }
-        self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await?;
+        self.delete_keys().await?;
         self.compact().await?;
         self.insist("a write succeeds after the compaction", Operation::Put(Put::new("after", ""))).await?;
         if self.deleted == PREFIX {
@@ -273,6 +276,19 @@ impl Filling<'_> {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Deletes the keys, or waits until their lease has expired.
+    async fn delete_keys(&self) -> Result<(), Failure> {
+        if self.variant == Some(Variant::OldValues) {
+            self.repeat("the keys are deleted and returned", async || self.delete_with_old_values().await)
+                .await?;
+            // A checkpoint comes before the response is acknowledged.
+            self.pause(6 * SECOND).await?;
+        } else if self.lease.is_none() {
+            self.insist("the keys are deleted", delete(KeyRange::Prefix(self.deleted.into()))).await?;
+        }
+        self.steps.until_right(ROOM, || self.has_keys().then(|| "the keys are gone".to_owned())).await
     }
 
     /// What a member still has to do to be of use again, after all keys are gone.

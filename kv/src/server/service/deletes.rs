@@ -3,13 +3,19 @@
 //! The cleanup reserve has room for all tombstones, unless another program has taken it, or an earlier release has filled the disk.
 //! Members would then keep the tombstones in memory and wait for space, and all commands would be refused until they get it. After a
 //! refusal, smaller deletes and compactions still work.
+//!
+//! The member with the smallest disk has used up its reserve while the others went on. Once all are low on space, it may be elected.
+//! So a leader that refuses a delete hands over, if a majority has the room.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use raft::core::{Growth, Reason, RoleName};
+use bytes::{Buf, Bytes};
+use raft::core::{Growth, NodeId, Reason, RoleName};
 use raft::internal::{ReservedSpace, Shortage, spare_space};
 
 use super::Service;
+use super::survey::SPARE_BYTES;
 use crate::command::{CommandBody, Operation};
 use crate::server::local::Attached;
 use crate::wire::ServerReason;
@@ -20,6 +26,9 @@ const TOMBSTONE_COPIES: u64 = 2;
 
 /// The least time between two log lines about refusals. The expiry of a lease is tried ten times a second.
 const WARNING_PAUSE_MS: u64 = 10_000;
+
+/// The least time between two searches for a leader with more space.
+const SEARCH_PAUSE_MS: u64 = 2_000;
 
 impl Service {
     /// Whether this is a delete on a leader that has too little space to delete all keys.
@@ -48,7 +57,46 @@ impl Service {
         let node = self.local.ready()?;
         let reader = node.reader.clone();
         let bytes = self.local.range_workers.run(move || reader.bytes_to_delete(&operation, &caller)).await?;
-        Ok(Some(self.reserve_tombstones(node, bytes)?))
+        let refusal = match self.reserve_tombstones(node, bytes) {
+            Ok(space) => return Ok(Some(space)),
+            Err(refusal) => refusal,
+        };
+        let leader = self.hand_over_for_tombstones(bytes).await;
+        Err(if leader.is_some() { Reason::NotLeader { leader } } else { refusal }.into())
+    }
+
+    /// If a majority has the room for tombstones of this size, transfers the leadership to the voter with the most. Returns that one.
+    pub(in crate::server) async fn hand_over_for_tombstones(&self, bytes: u64) -> Option<NodeId> {
+        let node = self.local.leading().ok()?;
+        let now_ms = self.local.stamp();
+        if now_ms < self.writes.next_space_search_ms.load(Ordering::Relaxed)
+            || raft::mutant!("small-leader-stays")
+        {
+            return None;
+        }
+        self.writes.next_space_search_ms.store(now_ms + SEARCH_PAUSE_MS, Ordering::Relaxed);
+        let answers = self.survey(SPARE_BYTES).await;
+        let configuration = node.membership.borrow().configuration.clone();
+        let mut roomy = BTreeMap::new();
+        for (member, answer) in answers {
+            let spare_bytes = answer.unwrap_or_default().try_get_u64_le().unwrap_or(0);
+            if spare_bytes >= TOMBSTONE_COPIES * bytes && configuration.is_voter(member) {
+                roomy.insert(member, spare_bytes);
+            }
+        }
+        if roomy.contains_key(&node.raft.id()) || !configuration.is_quorum(&roomy.keys().copied().collect()) {
+            return None;
+        }
+        let (to, _) = roomy.into_iter().max_by_key(|(_, spare_bytes)| *spare_bytes)?;
+        tracing::warn!(%to, "transferring the leadership to a member that has the disk space for the delete");
+        node.raft.transfer_leadership(Some(to)).await.ok()
+    }
+
+    /// This member's answer to [`SPARE_BYTES`]. One whose state is behind does not know its space.
+    pub(super) fn encoded_spare_bytes(&self) -> Bytes {
+        let node = self.local.node().filter(|node| !node.leadership.borrow().state_behind);
+        let bytes = node.map_or(0, |node| spare_space(&node.raft).bytes());
+        Bytes::copy_from_slice(&bytes.to_le_bytes())
     }
 
     pub(in crate::server) fn reserve_tombstones(

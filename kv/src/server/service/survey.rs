@@ -25,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Asks a member for its obstacles, and for the voters that it does not reach.
 pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
 
+/// Asks a member how much disk space it has for deletes.
+pub(super) const SPARE_BYTES: &[u8] = b"spare bytes\x01";
+
 /// Why a member has not answered a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoAnswer {
@@ -89,6 +92,7 @@ impl Service {
         match question {
             overview::QUESTION => self.encoded_health().await,
             Report::QUESTION => self.usage.report().encode(),
+            SPARE_BYTES => self.encoded_spare_bytes(),
             OBSTACLES => self.encoded_obstacles().await,
             _ => Bytes::new(),
         }

@@ -51,6 +51,8 @@ pub(super) struct Writes {
     pub(super) failed: AtomicU64,
     /// The cluster time from which a delete that does not fit is logged again.
     pub(super) next_space_warning_ms: AtomicU64,
+    /// The same for the search for a leader on whose disk it fits.
+    pub(super) next_space_search_ms: AtomicU64,
 }
 
 impl Writes {
@@ -62,6 +64,7 @@ impl Writes {
             pending: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             next_space_warning_ms: AtomicU64::new(0),
+            next_space_search_ms: AtomicU64::new(0),
         }
     }
 }

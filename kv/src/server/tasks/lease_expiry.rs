@@ -22,7 +22,7 @@ const PAUSE_MS: u64 = 100;
 impl Service {
     /// Revokes leases whose time is over, if this node leads. Returns when to look again; `None` if there is no lease
     /// to wait for.
-    async fn revoke_expired(&self) -> Option<Duration> {
+    async fn revoke_expired(self: &Arc<Self>) -> Option<Duration> {
         let node = self.local.node()?;
         let pause = Duration::from_millis(raft::drawn!(PAUSE_MS, 8));
         // This also starts cluster time at the election, not at the first command after it.
@@ -60,12 +60,17 @@ impl Service {
     }
 
     fn revoke(
-        &self,
+        self: &Arc<Self>,
         node: &Attached,
         lease: LeaseId,
         now_ms: u64,
     ) -> Result<(Proposed, ReservedSpace), Reason> {
-        let space = self.reserve_tombstones(node, node.reader.bytes_to_revoke(lease))?;
+        let bytes = node.reader.bytes_to_revoke(lease);
+        let space = self.reserve_tombstones(node, bytes).inspect_err(|_| {
+            // Other leases must not wait for this.
+            let service = Arc::clone(self);
+            raft::internal::spawn(async move { _ = service.hand_over_for_tombstones(bytes).await });
+        })?;
         let (caller, operation) = (Caller::Cluster, Operation::RevokeLease { lease });
         let proposed =
             self.local.propose_at(now_ms, &CommandBody::Operate { stamp: None, caller, operation })?;
