@@ -477,11 +477,27 @@ impl Filling<'_> {
         while !attempt().await {
             self.expect_no_full_log()?;
             if self.steps.context.time.now_ns() >= end_ns {
-                return Err(Failure::new(ROOM, self.steps.stuck(what, HEAL_NS_MAX).await.detail));
+                let stuck = self.steps.stuck(what, HEAL_NS_MAX).await;
+                return Err(Failure::new(ROOM, stuck.detail + &self.disk_usage()));
             }
             self.pause(SECOND / 2).await?;
         }
         Ok(())
+    }
+
+    /// A line for each member, with the bytes in each of its folders.
+    fn disk_usage(&self) -> String {
+        let mut lines = String::new();
+        for &node in self.members {
+            let machine = self.steps.cluster.machine(node);
+            let mut folders = BTreeMap::new();
+            for (path, bytes) in machine.disk().files() {
+                *folders.entry(path.with_file_name("")).or_insert(0) += bytes;
+            }
+            let free_bytes = machine.disk().free_bytes(&data_dir(node)).unwrap_or(0);
+            lines += &format!("\n  n{node} has {free_bytes} bytes free, and these in files: {folders:?}");
+        }
+        lines
     }
 
     /// Writes are refused in time, so the logs of a majority always have space. Any one log may have to wait for a moment, because

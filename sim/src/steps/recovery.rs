@@ -358,7 +358,7 @@ fn check_losses(
                 let first = missing.first().map(|first| format!(", from {first} on")).unwrap_or_default();
                 if count as u64 == dropped {
                     return format!(
-                        "the plan chooses {}, and ends with {}. But the log of {member} is more up to date: it ends with {last}",
+                        "the plan keeps the entries of {} up to {}. But the log of {member} ends with {last}, which is more up to date",
                         plan.chosen, plan.last.entry
                     );
                 }

@@ -32,7 +32,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 3] = [
+const NOTES: [(&str, &[&str]); 5] = [
     (
         "lease",
         &[
@@ -43,6 +43,17 @@ const NOTES: [(&str, &[&str]); 3] = [
             "began to time leases",
         ],
     ),
+    (
+        "room",
+        &[
+            "fill the disks",
+            "compacted the history",
+            "replaced value files",
+            "copied the store",
+            "began a snapshot",
+        ],
+    ),
+    ("hash", &["gets the previous release", "gets the current release"]),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
     ("storage", &["copied the store", "loaded a snapshot", "opened the store", "killed: "]),
 ];
@@ -65,6 +76,9 @@ const OF_OPERATOR: &[&str] = &[
 pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {
     let before = Before(&timeline.records[..violation]);
     if let Some(step) = before.0.iter().rposition(|record| record.text.starts_with(OPERATOR_STEP)) {
+        // A history is checked long after the answer that was wrong.
+        let answered_ns = Site::all_of(failure).iter().find_map(|site| site.at_ns).unwrap_or(u64::MAX);
+        let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= answered_ns)]);
         let mut events = before.last_varied(OPERATOR_EVENTS_MAX, REPETITIONS_MAX, |it| {
             it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
         });

@@ -100,7 +100,7 @@ impl Simulation {
             self.context.invariants.rules().elections - self.elections_before.load(Ordering::Relaxed);
         let steps = explain(&states, elections);
         let (of_clients, line) = self.workload.waits_for().unzip();
-        let text = format!("not within {} s: {what}", within_ns / SECOND);
+        let text = format!("not within {} s: {what}", (within_ns / 1_000_000) as f64 / 1e3);
         let text =
             steps.iter().map(|step| &step.line).chain(&line).fold(text, |text, line| text + "\n  " + line);
         // The first of the most specific steps.

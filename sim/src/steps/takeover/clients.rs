@@ -83,8 +83,13 @@ impl Client {
     }
 
     fn channel(&mut self) -> Channel {
+        let address = self.address();
+        self.sites.channel(address)
+    }
+
+    fn address(&mut self) -> String {
         let hosts = if self.sites.layout.has_fronts && self.random.chance(900) { OLD } else { ALL };
-        self.sites.channel(self.sites.layout.advertised(self.random.range(hosts)))
+        self.sites.layout.advertised(self.random.range(hosts))
     }
 
     pub(super) async fn call<T>(
@@ -98,7 +103,9 @@ impl Client {
         self.pause_between_writes(120 * MILLISECOND).await;
         // The search stays short with few operations of unknown outcome on each key.
         let key = format!("r{}-{}", self.now_ns() / (4 * SECOND), self.random.below(2));
-        let (value, mut kv) = (format!("{:x}", self.random.next_u64()), KvClient::new(self.channel()));
+        let value = format!("{:x}", self.random.next_u64());
+        let address = self.address();
+        let mut kv = KvClient::new(self.sites.channel(address.clone()));
         let request = match self.random.below(10) {
             0..4 => Request::Get { key: &*key },
             4..8 => Request::Put { key: &*key, value: Some(&*value) },
@@ -106,6 +113,7 @@ impl Client {
             _ => Request::Delete { key: &*key },
         };
         self.ledger.lock().history.invoke(*process, request).expect("it is idle");
+        self.ledger.lock().sent.push((self.now_ns(), address));
         let (bytes, written) = (Bytes::from(key.clone()), put(key.clone(), value.clone(), 0));
         let (mut found, mut wrote_at) = (None, None);
         let answer = match request {

@@ -7,6 +7,7 @@ use etcd::proto::mvccpb::Event;
 
 use crate::check::checker::{self, Verdict};
 use crate::check::history::History;
+use crate::explain::Site;
 use crate::report::Failure;
 
 pub(super) const ONE_HISTORY: &str = "one linearizable history spans all switches";
@@ -22,6 +23,8 @@ type Changes = Vec<(Bytes, Option<Bytes>)>;
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) history: History,
+    /// When and where each call of the history was sent.
+    pub(super) sent: Vec<(u64, String)>,
     /// Each revision that a watch has reported, or that a put has got.
     revisions: BTreeMap<i64, Changes>,
     /// The highest revision that somebody has asked to compact.
@@ -95,7 +98,16 @@ impl Ledger {
     pub(super) fn check(&self) -> Result<(), Failure> {
         match checker::check(&self.history, CHECK_STEPS_MAX) {
             Verdict::Linearizable => Ok(()),
-            Verdict::NotLinearizable(found) => Err(Failure::new(ONE_HISTORY, found.text)),
+            Verdict::NotLinearizable(found) => {
+                let mut text = found.text.trim().to_owned();
+                let mut last_ns = 0;
+                for call in found.calls {
+                    let (at_ns, address) = &self.sent[call];
+                    text += &format!("\n  #{call} was sent to {address} at {:.3} s", *at_ns as f64 / 1e9);
+                    last_ns = last_ns.max(*at_ns);
+                }
+                Err(Failure::new(ONE_HISTORY, text).at(Site::everywhere().time(last_ns)))
+            }
             Verdict::Undecided => {
                 Err(Failure::new(ONE_HISTORY, format!("undecided after {CHECK_STEPS_MAX} steps")))
             }
