@@ -24,7 +24,8 @@ pub use fault::{
 
 pub use operator::{Act, OperatorStep};
 
-use crate::scenario::Scenario;
+use crate::random::Delay;
+use crate::scenario::{JobDelays, Scenario};
 
 /// The version of the file format.
 pub const FORMAT: u32 = 12;
@@ -198,6 +199,12 @@ impl Plan {
         let unknown = |id: &u8| *id == 0 || *id > machines;
         if self.scenario.raft.tick_ns == 0 {
             return Err("tick_ns is 0".to_owned());
+        }
+        let JobDelays { wal, apply, reads, snapshot, checkpoint } = self.scenario.job_delays;
+        let delays = [self.scenario.network.latency, wal, apply, reads, snapshot, checkpoint];
+        if delays.iter().any(|delay| matches!(delay, Delay::Uniform { low_ns, high_ns } if low_ns > high_ns))
+        {
+            return Err("a delay has a low_ns above its high_ns".to_owned());
         }
         for ScheduledFault { number, at_ns, fault } in &self.faults {
             if *at_ns > DAY_NS || matches!(fault.effect(), Fault::AtStep { for_ns, .. } if *for_ns > DAY_NS) {

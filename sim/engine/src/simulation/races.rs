@@ -36,6 +36,7 @@ const IDLE_NS: [u64; 3] = [0, SECOND, 6 * SECOND];
 
 /// The jobs that a node has whatever its application is.
 const JOBS_OF_RAFT: [&str; 4] = ["snapshot", "transfer", "load", "log-read"];
+const JOBS_THAT_WRITE_THE_STORE: [&str; 3] = ["checkpoint", "cleanup", "copy"];
 
 /// The race that is under way, and the pairs that earlier ones have reached.
 #[derive(Default)]
@@ -96,13 +97,27 @@ impl Simulation {
         };
         // The step may have come while a node was cut off.
         self.context.network.heal_all();
+        let held = hold.as_ref().map(|hold| hold.node);
         match hold {
             Some(hold) => self.compete(step, hold, &race.rivals, steps).await?,
-            None => self.note(&format!("race: no node has reached the step {step}")),
+            None => {
+                self.note(&format!("race: no node has reached the step {step} after {} skips", race.skips))
+            }
         }
         self.wait("all nodes run after a race", HEAL_NS_MAX, || all.iter().all(|it| self.runs(*it))).await?;
         self.restore_voters(all).await?;
         steps(Stage::RaceEnded, self, all).await?;
+        // A job that ends after a snapshot may have harmed the new store. Only a start reads that, and the next load would hide it.
+        if let Some(node) = held
+            && JOBS_THAT_WRITE_THE_STORE.contains(&job_of(step))
+            && race.rivals.contains(&Rival::Install)
+            && !race.rivals.iter().any(|rival| rival.ends_process())
+        {
+            self.watch_until(self.context.time.now_ns() + ATTEMPT_PAUSE_NS).await?;
+            self.cluster.crash(node, false, Unsynced::Lost);
+            self.cluster.start(node);
+            self.wait(&format!("n{node} starts after a race"), HEAL_NS_MAX, || self.runs(node)).await?;
+        }
         self.convergence(all).await
     }
 

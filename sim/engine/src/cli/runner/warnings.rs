@@ -27,6 +27,9 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
             ));
         }
     }
+    for fault in plan.faults.iter().filter(|fault| fault.at_ns > plan.scenario.chaos_ns) {
+        warn(&format!("fault {} begins after chaos_ns, and is ignored", fault.number));
+    }
     let written = std::fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     if let (Some(written), Ok(understood)) = (written, serde_json::to_value(plan)) {
         for field in unknown_fields(&written, &understood, "") {
