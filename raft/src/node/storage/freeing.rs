@@ -46,6 +46,9 @@ impl<S: StateMachine> Storage<S> {
     /// job may fit now, or the members may need less of the log.
     pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {
         self.survey.ended();
+        if self.snapshots.taking_bytes() == 0 {
+            self.survey.taken_bytes = 0;
+        }
         self.state_size = survey.map(|it| it.state);
         if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {
             self.checkpoints.request_cleanup();
@@ -97,7 +100,7 @@ impl<S: StateMachine> Storage<S> {
     /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
-        let yields_to_snapshot = space == Space::Critical
+        let yields_to_snapshot = self.space.is_nearly_full()
             && self.snapshots.taking_bytes() > 0
             && !crate::mutant!("log-outruns-snapshot");
         let yields_to_state =
@@ -110,7 +113,19 @@ impl<S: StateMachine> Storage<S> {
         if self.log_must_wait(space) {
             return 0;
         }
-        entries.iter().take_while(|entry| self.space.take_from_leader(entry.size_bytes())).count()
+        // After a wait, the leader sends all that was missed at once. The log would take the space of the next snapshot before a
+        // regular survey begins that.
+        let is_survey_owed = self.space.is_nearly_full()
+            && self.survey.taken_bytes > self.space.window_bytes()
+            && !crate::mutant!("log-outruns-survey");
+        if is_survey_owed {
+            self.survey.hurry();
+            return 0;
+        }
+        let count =
+            entries.iter().take_while(|entry| self.space.take_from_leader(entry.size_bytes())).count();
+        self.survey.taken_bytes += entries.iter().take(count).map(Entry::size_bytes).sum::<u64>();
+        count
     }
 
     /// Whether committed entries wait until a checkpoint gets disk space.

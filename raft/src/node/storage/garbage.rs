@@ -14,6 +14,8 @@ const LOG_PART_MIN: u64 = 16;
 pub(super) struct SurveyTimer {
     ticks: u32,
     is_running: bool,
+    /// The size of the entries that a follower has taken since a survey last could have begun a snapshot.
+    pub(super) taken_bytes: u64,
 }
 
 impl SurveyTimer {
@@ -26,7 +28,13 @@ impl SurveyTimer {
     }
 
     pub(super) fn ended(&mut self) {
-        *self = Self::default();
+        self.ticks = 0;
+        self.is_running = false;
+    }
+
+    /// Makes the next tick begin a survey.
+    pub(super) const fn hurry(&mut self) {
+        self.ticks = SURVEY_TICKS;
     }
 }
 

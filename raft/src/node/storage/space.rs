@@ -339,7 +339,7 @@ impl SpaceWatch {
         Window::Bytes(self.window_bytes())
     }
 
-    fn window_bytes(&self) -> u64 {
+    pub(super) fn window_bytes(&self) -> u64 {
         let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
         // A member that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
         // which by default is the distance between the two limits.
@@ -431,6 +431,12 @@ impl SpaceWatch {
     /// Whether the last measurement was below the low limit and the cleanup reserve together.
     pub(crate) fn is_low(&self) -> bool {
         self.missing_bytes() > 0
+    }
+
+    /// Whether the last measurement was closer to the critical limit than to the low one, or below it.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.free_bytes
+            .is_some_and(|free| free < self.options.critical_bytes.midpoint(self.options.low_bytes))
     }
 
     /// How much can be written without going below the critical limit. Nothing until the space was measured.
