@@ -44,6 +44,11 @@ pub struct RunContext {
 }
 
 impl RunContext {
+    /// The leader priority of a node, if the run has priorities.
+    pub(crate) fn priority_of(&self, node: u8) -> u8 {
+        *crate::random::Random::stream(self.seed, &format!("priority of n{node}")).pick(&[0, 1, 1, 2, 3])
+    }
+
     /// The node from which client `number` has just received an answer.
     pub fn answered(&self, client: u16) -> Option<u8> {
         self.network.last_heard(usize::from(self.scenario.machines()) + usize::from(client) - 1)

@@ -608,8 +608,7 @@ impl Boot {
             journal.keep(&own);
         }
         if context.has_priorities && !context.releases.is_previous(node) {
-            let priority =
-                *Random::stream(context.seed, &format!("priority of n{node}")).pick(&[0, 1, 1, 2, 3]);
+            let priority = context.priority_of(node);
             context.note(&format!("n{node} has leader priority {priority}"));
             view.raft().set_priority(priority);
         }

@@ -1,6 +1,8 @@
 //! Slow is not dead: with all disks or all links slower than an election timeout, a cluster keeps one leader and takes writes. It also
 //! elects another one if that leader crashes.
 
+use parking_lot::Mutex;
+
 use super::{HEAL_NS_MAX, MILLISECOND, Simulation};
 use crate::cluster::{Unsynced, host};
 use crate::random::Random;
@@ -17,6 +19,12 @@ const ELECTIONS_MAX: u64 = 2;
 
 /// The timeouts of connections are shorter here than on a real node. A round trip must fit.
 const ROUND_TRIP_NS_MAX: u64 = 240 * MILLISECOND;
+
+/// The changes of the leader to a member with a higher priority.
+struct Handovers {
+    leader: Option<u8>,
+    count: u64,
+}
 
 impl Simulation {
     pub(super) async fn slow_is_not_dead(&self) -> Result<(), Failure> {
@@ -53,16 +61,31 @@ impl Simulation {
         }
     }
 
+    /// The operator has asked for these. If the leadership goes back and forth, each way back still counts as an election.
+    fn count_handovers(&self, handovers: &mut Handovers) -> u64 {
+        if let Some(new) = self.cluster.leader()
+            && let Some(old) = handovers.leader.replace(new)
+            && self.context.has_priorities
+        {
+            handovers.count += u64::from(self.context.priority_of(new) > self.context.priority_of(old));
+        }
+        handovers.count
+    }
+
     /// The first write may have to wait for an election.
     async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
-        let elections = || self.context.invariants.rules().elections;
+        let handovers = Mutex::new(Handovers { leader: self.cluster.leader(), count: 0 });
+        let elections = || {
+            let preferred = self.count_handovers(&mut handovers.lock());
+            self.context.invariants.rules().elections - preferred
+        };
         let mut before = None;
         for _ in 0..=WRITES {
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             // A second write waits behind the first one.
             self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;
             let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
-            let is_unsteady = || before.is_some_and(|before| elections() > before + ELECTIONS_MAX);
+            let is_unsteady = || elections() > before.map_or(u64::MAX, |before| before + ELECTIONS_MAX);
             let awaited = format!("a write succeeds while {what}");
             let done = self.wait(&awaited, HEAL_NS_MAX, || {
                 (written.is_finished() && second.is_finished()) || is_unsteady()
