@@ -73,7 +73,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
             }
         }
         let danger = health.danger(configuration, changes, &confirmed);
-        // One look can take until the deadline, but a learner needs two.
+        // One look can take until the deadline, but a learner's report counts only at the second.
         if danger.is_none() || (clock.now() >= deadline && !is_first_look) {
             return Ok(danger);
         }

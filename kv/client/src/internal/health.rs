@@ -150,6 +150,13 @@ impl Health {
         }
     }
 
+    /// The health that the member would have without this obstacle.
+    #[must_use]
+    pub fn without(mut self, obstacle: Obstacle) -> Self {
+        self.obstacles.remove(&obstacle);
+        self
+    }
+
     /// Whether the member has this obstacle.
     #[must_use]
     pub fn has(&self, obstacle: Obstacle) -> bool {

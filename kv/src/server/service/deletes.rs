@@ -4,14 +4,16 @@
 //! Members would then keep the tombstones in memory and wait for space, and all commands would be refused until they get it. After a
 //! refusal, smaller deletes and compactions still work.
 //!
-//! The member with the smallest disk has used up its reserve while the others went on. Once all are low on space, it may be elected.
+//! The member with the smallest disk may have used up its reserve while the others went on. Once all are low on space, it may be elected.
 //! So a leader that refuses a delete hands over, if a majority has the room.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes};
-use raft::core::{Growth, NodeId, Reason, RoleName};
+use kv_client::internal::health::Obstacle;
+use raft::core::{Growth, Reason, RequestError, RoleName};
 use raft::internal::{ReservedSpace, Shortage, spare_space};
 
 use super::Service;
@@ -27,8 +29,11 @@ const TOMBSTONE_COPIES: u64 = 2;
 /// The least time between two log lines about refusals. The expiry of a lease is tried ten times a second.
 const WARNING_PAUSE_MS: u64 = 10_000;
 
-/// The least time between two searches for a leader with more space.
+/// The least time between two searches for a leader with the space for an expiry.
 const SEARCH_PAUSE_MS: u64 = 2_000;
+
+/// All commands wait during a transfer. So one that has failed is repeated only after this many election timeouts.
+const TRANSFER_PAUSE_TIMEOUTS: u64 = 10;
 
 impl Service {
     /// Whether this is a delete on a leader that has too little space to delete all keys.
@@ -61,41 +66,63 @@ impl Service {
             Ok(space) => return Ok(Some(space)),
             Err(refusal) => refusal,
         };
-        let leader = self.hand_over_for_tombstones(bytes).await;
-        Err(if leader.is_some() { Reason::NotLeader { leader } } else { refusal }.into())
+        Err(self.hand_over_for_tombstones(bytes).await.unwrap_or(refusal).into())
     }
 
-    /// If a majority has the room for tombstones of this size, transfers the leadership to the voter with the most. Returns that one.
-    pub(in crate::server) async fn hand_over_for_tombstones(&self, bytes: u64) -> Option<NodeId> {
-        let node = self.local.leading().ok()?;
-        let now_ms = self.local.stamp();
-        if now_ms < self.writes.next_space_search_ms.load(Ordering::Relaxed)
-            || raft::mutant!("small-leader-stays")
-        {
+    /// Hands over in the background, because other leases must not wait for it.
+    pub(in crate::server) fn hand_over_for_expiry(self: &Arc<Self>, bytes: u64, now_ms: u64) {
+        if now_ms >= self.writes.next_space_search_ms.load(Ordering::Relaxed) {
+            self.writes.next_space_search_ms.store(now_ms + SEARCH_PAUSE_MS, Ordering::Relaxed);
+            let service = Arc::clone(self);
+            raft::internal::spawn(async move { _ = service.hand_over_for_tombstones(bytes).await });
+        }
+    }
+
+    /// If a majority has the room for tombstones of this size, transfers the leadership to one of its voters. Then returns the
+    /// reason that makes a client try there.
+    async fn hand_over_for_tombstones(&self, bytes: u64) -> Option<Reason> {
+        let node = self.local.node()?;
+        let is_paused = self.local.stamp() < self.writes.next_space_transfer_ms.load(Ordering::Relaxed);
+        if is_paused || raft::mutant!("small-leader-stays") {
             return None;
         }
-        self.writes.next_space_search_ms.store(now_ms + SEARCH_PAUSE_MS, Ordering::Relaxed);
+        // What this leader has admitted since its measurement takes space on the other disks too.
+        let own = spare_space(&node.raft);
+        let needed_bytes = TOMBSTONE_COPIES * bytes + own.measured_bytes()?.saturating_sub(own.bytes());
         let answers = self.survey(SPARE_BYTES).await;
-        let configuration = node.membership.borrow().configuration.clone();
+        let configuration = Arc::clone(&node.membership.borrow().configuration);
         let mut roomy = BTreeMap::new();
         for (member, answer) in answers {
             let spare_bytes = answer.unwrap_or_default().try_get_u64_le().unwrap_or(0);
-            if spare_bytes >= TOMBSTONE_COPIES * bytes && configuration.is_voter(member) {
+            if spare_bytes >= needed_bytes && configuration.is_voter(member) {
                 roomy.insert(member, spare_bytes);
             }
         }
         if roomy.contains_key(&node.raft.id()) || !configuration.is_quorum(&roomy.keys().copied().collect()) {
             return None;
         }
-        let (to, _) = roomy.into_iter().max_by_key(|(_, spare_bytes)| *spare_bytes)?;
+        let (to, _) =
+            roomy.into_iter().max_by_key(|(id, spare_bytes)| (node.raft.priority_of(*id), *spare_bytes))?;
         tracing::warn!(%to, "transferring the leadership to a member that has the disk space for the delete");
-        node.raft.transfer_leadership(Some(to)).await.ok()
+        match node.raft.transfer_leadership(Some(to)).await.as_ref().map_err(RequestError::reason) {
+            Ok(leader) => Some(Reason::NotLeader { leader: Some(*leader) }),
+            // Another delete was first.
+            Err(reason @ (Reason::Transferring { .. } | Reason::NotLeader { .. })) => Some(reason.clone()),
+            Err(_) => {
+                let pause_ms = TRANSFER_PAUSE_TIMEOUTS * node.election_timeout.as_millis() as u64;
+                self.writes.next_space_transfer_ms.store(self.local.stamp() + pause_ms, Ordering::Relaxed);
+                None
+            }
+        }
     }
 
-    /// This member's answer to [`SPARE_BYTES`]. One whose state is behind does not know its space.
+    /// This member's answer to [`SPARE_BYTES`]. It offers none if anything but its space makes it unhealthy.
     pub(super) fn encoded_spare_bytes(&self) -> Bytes {
-        let node = self.local.node().filter(|node| !node.leadership.borrow().state_behind);
-        let bytes = node.map_or(0, |node| spare_space(&node.raft).bytes());
+        let is_fit = self.health().without(Obstacle::ShortOfSpace).why_unhealthy().is_none();
+        let bytes = match self.local.node() {
+            Some(node) if is_fit => spare_space(&node.raft).measured_bytes().unwrap_or(0),
+            _ => 0,
+        };
         Bytes::copy_from_slice(&bytes.to_le_bytes())
     }
 

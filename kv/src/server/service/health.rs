@@ -145,7 +145,7 @@ fn mark_disconnected(
 }
 
 impl Service {
-    fn health(&self) -> Health {
+    pub(super) fn health(&self) -> Health {
         let Some(node) = self.local.node() else { return Obstacle::Starting.into() };
         let is_voter = node.membership.borrow().configuration.is_voter(self.local.options.id);
         let disk = raft::internal::disk_health(&node.raft);

@@ -51,8 +51,10 @@ pub(super) struct Writes {
     pub(super) failed: AtomicU64,
     /// The cluster time from which a delete that does not fit is logged again.
     pub(super) next_space_warning_ms: AtomicU64,
-    /// The same for the search for a leader on whose disk it fits.
+    /// The same for the search for a leader with the space for an expiry.
     pub(super) next_space_search_ms: AtomicU64,
+    /// The same for a transfer to such a leader, after one has failed.
+    pub(super) next_space_transfer_ms: AtomicU64,
 }
 
 impl Writes {
@@ -65,6 +67,7 @@ impl Writes {
             failed: AtomicU64::new(0),
             next_space_warning_ms: AtomicU64::new(0),
             next_space_search_ms: AtomicU64::new(0),
+            next_space_transfer_ms: AtomicU64::new(0),
         }
     }
 }

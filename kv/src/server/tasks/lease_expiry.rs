@@ -66,11 +66,8 @@ impl Service {
         now_ms: u64,
     ) -> Result<(Proposed, ReservedSpace), Reason> {
         let bytes = node.reader.bytes_to_revoke(lease);
-        let space = self.reserve_tombstones(node, bytes).inspect_err(|_| {
-            // Other leases must not wait for this.
-            let service = Arc::clone(self);
-            raft::internal::spawn(async move { _ = service.hand_over_for_tombstones(bytes).await });
-        })?;
+        let space =
+            self.reserve_tombstones(node, bytes).inspect_err(|_| self.hand_over_for_expiry(bytes, now_ms))?;
         let (caller, operation) = (Caller::Cluster, Operation::RevokeLease { lease });
         let proposed =
             self.local.propose_at(now_ms, &CommandBody::Operate { stamp: None, caller, operation })?;

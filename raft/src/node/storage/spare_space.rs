@@ -15,6 +15,8 @@ pub struct SpareSpace(Arc<Mutex<Account>>);
 
 #[derive(Debug)]
 struct Account {
+    /// `spare_bytes` before any command has used some of them.
+    measured_bytes: Option<u64>,
     spare_bytes: u64,
     cleanup_bytes: u64,
     reserved_bytes: u64,
@@ -38,7 +40,12 @@ pub struct ReservedSpace {
 impl SpareSpace {
     /// Everything fits until the first measurement.
     pub(crate) fn unmeasured() -> Self {
-        Self(Arc::new(Mutex::new(Account { spare_bytes: u64::MAX, cleanup_bytes: 0, reserved_bytes: 0 })))
+        Self(Arc::new(Mutex::new(Account {
+            measured_bytes: None,
+            spare_bytes: u64::MAX,
+            cleanup_bytes: 0,
+            reserved_bytes: 0,
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Account> {
@@ -47,6 +54,7 @@ impl SpareSpace {
 
     pub(super) fn set(&self, spare_bytes: u64, cleanup_bytes: u64) {
         let mut account = self.lock();
+        account.measured_bytes = Some(spare_bytes);
         account.spare_bytes = spare_bytes;
         account.cleanup_bytes = cleanup_bytes;
     }
@@ -55,6 +63,12 @@ impl SpareSpace {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.lock().available_bytes()
+    }
+
+    /// The spare bytes at the last measurement, if there was one.
+    #[must_use]
+    pub fn measured_bytes(&self) -> Option<u64> {
+        self.lock().measured_bytes
     }
 
     /// The cleanup reserve at the last measurement. It is part of the spare bytes.
