@@ -205,10 +205,9 @@ impl History {
             [HISTORY_FILE, HISTORY_COPY_FILE].map(|name| read(disk, &dir.join(name), incarnation));
         if file.is_none() && is_outline_foreign(disk, dir, incarnation) {
             tracing::warn!(
-                "the file {HISTORY_FILE} belongs to another member, and is ignored; that is normal after a recovery"
+                "the file {HISTORY_FILE} is from another member or from before a recovery, and is replaced"
             );
-        }
-        if file == copy {
+        } else if file == copy {
             return Ok(history);
         }
         match history.store(disk, dir, incarnation) {

@@ -255,13 +255,14 @@ pub fn damaged_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(PathBuf, &'stat
 
 /// Writes the files again that do not have this identity.
 fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    // An interrupted recovery has written the new identity, and has not replaced the log yet.
+    let is_recovering =
+        !identity.log_created && identity.cluster.as_ref().is_some_and(|it| it.origin.is_some());
     for name in [IDENTITY_FILE, COPY_FILE] {
         match read(disk, dir.join(name)) {
             Ok(Some(found)) if found == *identity => continue,
             // The first file comes from elsewhere. The log will refuse this start, and only the copy can repair that.
-            Ok(Some(copy))
-                if identity.log_created && copy.log_created && is_current(disk, dir, &copy, false)? =>
-            {
+            Ok(Some(copy)) if !is_recovering && copy.log_created && is_current(disk, dir, &copy, false)? => {
                 tracing::error!(
                     dir = %dir.display(),
                     "the log belongs to {COPY_FILE}, and not to {IDENTITY_FILE}; move {IDENTITY_FILE} away, and start again"
