@@ -329,6 +329,7 @@ impl Leases {
 
     /// Gives a lease its full time again.
     pub(crate) fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Renewed {
+        tracing::trace!(target: STORAGE, lease = id.get(), now_ms, "was asked to renew a lease");
         if self.is_paused {
             return Renewed::Paused;
         }

@@ -149,6 +149,8 @@ impl StoreSteps<'_> {
         };
         if is_complete {
             self.has_completed(rival);
+        } else {
+            self.note(&format!("race: the event {} did not complete, and is left out", rival.name()));
         }
         Ok(())
     }

@@ -509,7 +509,8 @@ impl Cluster {
                 self.start(node);
             }
         } else {
-            let text = format!("n{node} stopped without a request or a disk error: {reason}");
+            let text =
+                format!("n{node} stopped without a request, or a disk error that must stop it: {reason}");
             let failure = Failure::new("no node stops unexpectedly", text);
             self.shared.context.invariants.fail(stops::with_site(failure, node, &reason));
         }

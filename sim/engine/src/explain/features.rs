@@ -15,6 +15,9 @@ const OPERATOR_EVENTS_MAX: usize = 60;
 /// How many events of one kind are selected.
 const REPETITIONS_MAX: usize = 3;
 
+/// For how long after a wrong call was sent the events of an operator's step are still selected.
+const CALL_NS: u64 = 3_000_000_000;
+
 /// The start of the note with which a step of the operator begins.
 const OPERATOR_STEP: &str = "the operator's step";
 /// The start of the notes about races.
@@ -32,7 +35,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 5] = [
+const NOTES: [(&str, &[&str]); 6] = [
     (
         "lease",
         &[
@@ -53,6 +56,7 @@ const NOTES: [(&str, &[&str]); 5] = [
             "began a snapshot",
         ],
     ),
+    ("damaged", &["damaged on the disk", "unreadable"]),
     ("hash", &["gets the previous release", "gets the current release"]),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
     ("storage", &["copied the store", "loaded a snapshot", "opened the store", "killed: "]),
@@ -76,9 +80,10 @@ const OF_OPERATOR: &[&str] = &[
 pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {
     let before = Before(&timeline.records[..violation]);
     if let Some(step) = before.0.iter().rposition(|record| record.text.starts_with(OPERATOR_STEP)) {
-        // A history is checked long after the answer that was wrong.
-        let answered_ns = Site::all_of(failure).iter().find_map(|site| site.at_ns).unwrap_or(u64::MAX);
-        let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= answered_ns)]);
+        // A history is checked long after the call that went wrong.
+        let sent_ns = Site::all_of(failure).iter().find_map(|site| site.at_ns);
+        let until_ns = sent_ns.map_or(u64::MAX, |sent_ns| sent_ns + CALL_NS);
+        let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= until_ns)]);
         let mut events = before.last_varied(OPERATOR_EVENTS_MAX, REPETITIONS_MAX, |it| {
             it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
         });
@@ -103,6 +108,10 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     // The harm of an earlier race may show much later.
     events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && it.text.contains(" is held ")));
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
+    // Other nodes must not crowd out the one that the message names.
+    let mut first_words = failure.detail.lines().next().unwrap_or_default().split([' ', ':', ',']);
+    let named = first_words.find_map(|word| word.strip_prefix('n')?.parse().ok()).map(Source::Node);
+    events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && Some(it.source) == named));
     // A discard can remove the copy that another node needs.
     events.extend(before.last(REPETITIONS_MAX, |it| has_topic(it, &["apply/state-discarded"])));
     // The reason of a stop is the node's own text, in which "read" means another thing.

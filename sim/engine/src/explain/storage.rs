@@ -116,6 +116,7 @@ impl<'a> Before<'a> {
         let leader = expired.map_or(self, |at| self.at(at));
         let mut causes: Vec<usize> = ended.into_iter().chain(expired).collect();
         causes.extend(self.logged("granted a lease").find(is_about));
+        causes.extend(self.logged("was asked to renew a lease").filter(is_about).rev().take(3));
         // The leader may have got the checkpoint in a snapshot.
         let checkpoint = |nodes: Self| nodes.logged("checkpointed a lease").rfind(is_about);
         causes.extend(checkpoint(leader).or_else(|| checkpoint(Self { node: None, ..leader })));
