@@ -34,6 +34,8 @@ const SNAPSHOT_PER_MILLE: u32 = 300;
 const WRITES_MAX: u16 = 300;
 /// A member needs three election timeouts to find that it is stranded. The rest is for an election, if it was the leader.
 const TIMEOUTS_MAX: u64 = 15;
+/// The longest pause that is drawn before a member connects again.
+const RECONNECT_NS: u64 = SECOND;
 /// A read that waits for the member to catch up takes longer than this.
 const READ_NS_MAX: u64 = 3 * SECOND;
 
@@ -66,11 +68,20 @@ impl HarshSteps<'_> {
         } else {
             self.fill_log(node).await?;
         }
+        let resets = self.cluster.transfer_resets();
         self.release_lock().await?;
         let bound_ns = TIMEOUTS_MAX * self.context.scenario.raft.election_timeout_ns();
         for (client, call) in [("watch", watcher), ("call that waits for a lock", waiter)] {
             let silent = || format!("the {client} on n{node} learns of the delete of {HOLDER}, or ends");
-            self.right_within(bound_ns, RULE, || (!call.is_finished()).then(silent)).await?;
+            let wait = || self.right_within(bound_ns, RULE, || (!call.is_finished()).then(silent));
+            match wait().await {
+                // Each reset takes the member's leader away until they connect again, and without one it keeps its clients.
+                Err(failure) if failure.rule == RULE && self.cluster.transfer_resets() > resets => {
+                    self.watch_until(self.context.time.now_ns() + RECONNECT_NS).await?;
+                    wait().await?;
+                }
+                ended => ended?,
+            }
         }
         self.expect_prompt_read(node).await?;
 

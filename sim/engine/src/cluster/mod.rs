@@ -91,6 +91,8 @@ struct Shared {
     audited: Mutex<Option<Index>>,
     crashes: AtomicU32,
     wiped: AtomicU32,
+    /// How many connections were reset to break a transfer.
+    transfer_resets: AtomicU32,
     /// The healed nodes, once the cluster is healed.
     healed: Mutex<Option<BTreeSet<u8>>>,
     /// The node that [`Fault::CutLeaders`](crate::plan::Fault::CutLeaders) currently cuts off.
@@ -128,6 +130,7 @@ impl Cluster {
             audited: Mutex::new(is_audited.then_some(Index::ZERO)),
             crashes: AtomicU32::new(0),
             wiped: AtomicU32::new(0),
+            transfer_resets: AtomicU32::new(0),
             healed: Mutex::default(),
             cut_leader: Mutex::default(),
             reads: Reads::default(),
@@ -184,6 +187,11 @@ impl Cluster {
     /// Describes a node as a member: its addresses and the incarnation of its disk.
     pub fn member(&self, node: u8, incarnation: u64) -> Member {
         options::member(node, incarnation)
+    }
+
+    /// How many connections were reset to break a transfer of a snapshot. That goes on after the healing.
+    pub fn transfer_resets(&self) -> u32 {
+        self.shared.transfer_resets.load(Ordering::Relaxed)
     }
 
     /// How many disks were lost.

@@ -100,9 +100,12 @@ impl Cluster {
         let read_ns = context.scenario.job_delays.checkpoint.typical_ns();
         let (trips, reads) = *Random::new(context.time.now_ns()).pick(&[(4, 0), (6, 0), (10, 5), (20, 10)]);
         let after_ns = trips * latency_ns + reads * read_ns;
+        let shared = self.shared.clone();
         tokio::spawn(async move {
             context.time.sleep(after_ns).await;
             if running() == number {
+                context.note(&format!("the connections of n{from} and n{to} are reset during a transfer"));
+                shared.transfer_resets.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                 context.network.reset(host(from), host(to), true);
             }
         });

@@ -35,7 +35,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 6] = [
+const NOTES: [(&str, &[&str]); 7] = [
     (
         "lease",
         &[
@@ -57,6 +57,7 @@ const NOTES: [(&str, &[&str]); 6] = [
         ],
     ),
     ("damaged", &["damaged on the disk", "unreadable"]),
+    ("stranded", &["reset during a transfer"]),
     ("hash", &["gets the previous release", "gets the current release"]),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
     ("storage", &["copied the store", "loaded a snapshot", "opened the store", "killed: "]),
