@@ -178,7 +178,7 @@ impl Check<'_> {
             self.found(logs, format!("entries up to {} are lost, unless the store has them", lost.index));
         }
         let Ok(Some(identity)) = identity::load(&**disk, path) else { return Ok(()) };
-        // A recovered member keeps its former outline until it starts.
+        // A recovered member keeps its former outline until it starts. A newer entry in its store shows that it has.
         let origin = identity.cluster.as_ref().and_then(|record| record.origin);
         let has_committed = origin.is_none() || store.index > seen.prev.index;
         if has_committed && is_outline_foreign(&**disk, path, identity.incarnation) {

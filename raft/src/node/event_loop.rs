@@ -460,7 +460,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body
             && !entries.is_empty()
         {
-            entries.truncate(self.storage.admit_entries(entries, self.raft.space()));
+            entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
             if entries.is_empty() {
                 return self.lag.dropped_append(*commit);
             }

@@ -68,7 +68,7 @@ impl HarshSteps<'_> {
         } else {
             self.fill_log(node).await?;
         }
-        let resets = self.cluster.transfer_resets();
+        let mut resets = self.cluster.transfer_resets();
         self.release_lock().await?;
         let bound_ns = TIMEOUTS_MAX * self.context.scenario.raft.election_timeout_ns();
         for (client, call) in [("watch", watcher), ("call that waits for a lock", waiter)] {
@@ -79,6 +79,7 @@ impl HarshSteps<'_> {
                 Err(failure) if failure.rule == RULE && self.cluster.transfer_resets() > resets => {
                     self.watch_until(self.context.time.now_ns() + RECONNECT_NS).await?;
                     wait().await?;
+                    resets = self.cluster.transfer_resets();
                 }
                 ended => ended?,
             }

@@ -116,9 +116,10 @@ impl Service {
         }
     }
 
-    /// This member's answer to [`SPARE_BYTES`]. It offers none if anything but its space makes it unhealthy.
+    /// This member's answer to [`SPARE_BYTES`]. It offers none if anything but its space keeps it from leading.
     pub(super) fn encoded_spare_bytes(&self) -> Bytes {
-        let is_fit = self.health().without(Obstacle::ShortOfSpace).why_unhealthy().is_none();
+        let health = self.health().without(Obstacle::ShortOfSpace);
+        let is_fit = health.why_no_successor().is_none() && !health.has(Obstacle::StateBehind);
         let bytes = match self.local.node() {
             Some(node) if is_fit => spare_space(&node.raft).measured_bytes().unwrap_or(0),
             _ => 0,

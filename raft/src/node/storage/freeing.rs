@@ -47,7 +47,7 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {
         self.survey.ended();
         if self.snapshots.taking_bytes() == 0 {
-            self.survey.taken_bytes = 0;
+            self.survey.unsurveyed_bytes = 0;
         }
         self.state_size = survey.map(|it| it.state);
         if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {
@@ -100,31 +100,43 @@ impl<S: StateMachine> Storage<S> {
     /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
-        let yields_to_snapshot = self.space.is_nearly_full()
-            && self.snapshots.taking_bytes() > 0
-            && !crate::mutant!("log-outruns-snapshot");
+        // Entries that wait for the state machine take their space later, and no measurement has seen it.
+        let is_critical =
+            space == Space::Critical || (self.space.is_nearly_full() && !self.held_back.is_empty());
+        let yields_to_snapshot =
+            self.snapshots.taking_bytes() > 0 && is_critical && !crate::mutant!("log-outruns-snapshot");
         let yields_to_state =
             self.next_state.is_some_and(|next| next.needs_the_free_space(space, &self.space));
         self.is_log_postponed || yields_to_state || yields_to_snapshot
     }
 
-    /// How many of a leader's entries a follower takes now.
-    pub(crate) fn admit_entries(&mut self, entries: &[Entry], space: Space) -> usize {
-        if self.log_must_wait(space) {
-            return 0;
+    /// Whether a follower that lacks committed entries first shortens its log.
+    ///
+    /// The leader sends all that was missed at once. On a nearly full disk, that would take the space of the running snapshot, or of
+    /// the next one, which only a survey begins. A follower that keeps up never waits for this, because the quorum may need it.
+    fn catch_up_must_wait(&mut self) -> bool {
+        if !self.space.is_nearly_full() || crate::mutant!("log-outruns-survey") {
+            return false;
         }
-        // After a wait, the leader sends all that was missed at once. The log would take the space of the next snapshot before a
-        // regular survey begins that.
-        let is_survey_owed = self.space.is_nearly_full()
-            && self.survey.taken_bytes > self.space.window_bytes()
-            && !crate::mutant!("log-outruns-survey");
+        if self.snapshots.taking_bytes() > 0 {
+            return !crate::mutant!("log-outruns-snapshot");
+        }
+        let is_survey_owed = self.survey.unsurveyed_bytes > self.space.window_bytes();
         if is_survey_owed {
             self.survey.hurry();
+        }
+        is_survey_owed
+    }
+
+    /// How many of a leader's entries a follower takes now. The leader has committed those up to `commit`.
+    pub(crate) fn admit_entries(&mut self, entries: &[Entry], commit: Index, space: Space) -> usize {
+        let has_backlog = entries.first().is_some_and(|first| first.index <= commit);
+        if self.log_must_wait(space) || (has_backlog && self.catch_up_must_wait()) {
             return 0;
         }
         let count =
             entries.iter().take_while(|entry| self.space.take_from_leader(entry.size_bytes())).count();
-        self.survey.taken_bytes += entries.iter().take(count).map(Entry::size_bytes).sum::<u64>();
+        self.survey.unsurveyed_bytes += entries.iter().take(count).map(Entry::size_bytes).sum::<u64>();
         count
     }
 

@@ -15,7 +15,7 @@ pub(super) struct SurveyTimer {
     ticks: u32,
     is_running: bool,
     /// The size of the entries that a follower has taken since a survey last could have begun a snapshot.
-    pub(super) taken_bytes: u64,
+    pub(super) unsurveyed_bytes: u64,
 }
 
 impl SurveyTimer {

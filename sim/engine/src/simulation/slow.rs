@@ -85,6 +85,7 @@ impl Simulation {
             // A second write waits behind the first one.
             self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;
             let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
+            // This also counts the handovers, so it looks at the elections from the first write on.
             let is_unsteady = || elections() > before.map_or(u64::MAX, |before| before + ELECTIONS_MAX);
             let awaited = format!("a write succeeds while {what}");
             let done = self.wait(&awaited, HEAL_NS_MAX, || {
