@@ -60,6 +60,8 @@ fn each_empty_member_has_a_row() {
 #[test]
 fn status_names_a_member_that_never_started_and_tls_errors_and_needs_no_login() {
     let mut pods = Pods::started(&[]);
+    // Until its version is raised, a new cluster stores addresses without their scheme.
+    pods.wait("the cluster stores URLs", || (pods.member(0)["peer"] == pods.peer_url(0)).then_some(()));
     run(async {
         let endpoint = Endpoint::from_shared(format!("http://{}", pods.endpoints()[0])).unwrap();
         let learner = MemberAddRequest { peer_ur_ls: vec![pods.peer_url(3)], is_learner: true };
