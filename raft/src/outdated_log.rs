@@ -111,7 +111,7 @@ pub(crate) fn last_applied(disk: &dyn Disk, dir: &Path, identity: &Identity, sta
 /// Inspects the log of the stopped member in `dir`, and judges its last write as a start would. `store` is the store's last entry.
 ///
 /// # Errors
-/// As for [`inspect`](crate::wal::inspect).
+/// As for [`inspect`](crate::wal::inspect()).
 pub fn inspect_member_log(disk: &SharedDisk, dir: &Path, store: LogId) -> Result<Inspection, WalError> {
     let applied = match identity::load(&**disk, dir) {
         Ok(Some(identity)) => last_applied(&**disk, dir, &identity, store),
