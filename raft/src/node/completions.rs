@@ -67,7 +67,7 @@ impl<S: StateMachine> EventLoop<S> {
                 self.storage.hand_out_snapshot(at_least, waiter)
             }
             Completion::Loaded { file, abort, result } => {
-                return self.on_loaded(file, &abort, result).err().map(StopReason::Failed);
+                return self.on_loaded(file, &abort, result).err();
             }
             Completion::Surveyed { survey } => self.storage.surveyed(survey, &self.raft.status()),
             Completion::Discarded { through } => self.storage.discard_log(through),
@@ -86,18 +86,19 @@ impl<S: StateMachine> EventLoop<S> {
         file: SnapshotFile,
         abort: &AbortFlag,
         result: Result<(), LoadFault>,
-    ) -> Result<(), String> {
-        let (last, path) = (file.meta.last, file.path().to_owned());
+    ) -> Result<(), StopReason> {
+        let last = file.meta.last;
+        let path = file.path().to_owned();
         let is_awaited = self.raft.machine() == MachineState::Loading { through: last.index };
-        match self.storage.loaded(file, abort, result, is_awaited)? {
+        match self.storage.loaded(file, abort, result, is_awaited).map_err(StopReason::Failed)? {
             LoadEnd::Done => self.on_applied(last),
             LoadEnd::Waits => {}
             LoadEnd::Unusable if self.is_alone() => {
-                return Err(format!(
+                return Err(StopReason::Failed(format!(
                     "the state is lost, {} is damaged, and there is no other member; keep the data directory, and restore a \
                      backup into another one",
                     path.display()
-                ));
+                )));
             }
             LoadEnd::Unusable => self.raft.snapshot_unusable(),
         }
@@ -199,7 +200,8 @@ impl<S: StateMachine> EventLoop<S> {
         let Some(to) = self.storage.tick_search(id, self.raft.configuration()) else { return };
         let at_least = self.raft.snapshot_wanted_from();
         tracing::warn!(%to, %at_least, "the state is lost, damaged or too old: asking a member for a snapshot");
-        let (term, body) = (self.raft.hard_state().term, MessageBody::SnapshotWanted { at_least });
+        let term = self.raft.hard_state().term;
+        let body = MessageBody::SnapshotWanted { at_least };
         self.peers.send(Message { from: id, to, term, body });
     }
 }
