@@ -286,7 +286,9 @@ impl<S: StateMachine> EventLoop<S> {
             // All members may wait for their checkpoints at once. The leader then still answers serializable reads.
             self.storage.is_log_postponed()
         } else {
-            self.storage.log_must_wait(self.raft.space()) || self.storage.applying_lacks_space()
+            self.storage.log_must_wait(self.raft.space())
+                || self.storage.applying_lacks_space()
+                || (self.lag.has_dropped_committed(&self.raft) && self.storage.catch_up_must_wait())
         };
         let no_space = if self.storage.snapshot_lacks_space() {
             Some(NoSpaceFor::Snapshot)

@@ -59,6 +59,11 @@ impl LagMonitor {
         self.dropped_commit = commit;
     }
 
+    /// Whether the log still lacks committed entries of an append that was dropped.
+    pub(super) fn has_dropped_committed(&self, raft: &Raft) -> bool {
+        self.dropped_commit > raft.last_log_id().index
+    }
+
     pub(super) fn read_confirmed(&mut self, index: Index) {
         self.read_index = self.read_index.max(index);
     }

@@ -97,14 +97,14 @@ impl<S: StateMachine> Storage<S> {
     ///
     /// - Its log waits for disk space. The entries would pile up in memory.
     /// - It has discarded its state, and the entries would take the space of the snapshot that it waits for, or of its load.
-    /// - It is nearly full, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
+    /// - It is below the critical limit, or about to be, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
         // Entries that wait for the state machine take their space later, and no measurement has seen it.
-        let is_critical =
+        let lacks_room =
             space == Space::Critical || (self.space.is_nearly_full() && !self.held_back.is_empty());
         let yields_to_snapshot =
-            self.snapshots.taking_bytes() > 0 && is_critical && !crate::mutant!("log-outruns-snapshot");
+            self.snapshots.taking_bytes() > 0 && lacks_room && !crate::mutant!("log-outruns-snapshot");
         let yields_to_state =
             self.next_state.is_some_and(|next| next.needs_the_free_space(space, &self.space));
         self.is_log_postponed || yields_to_state || yields_to_snapshot
@@ -114,24 +114,26 @@ impl<S: StateMachine> Storage<S> {
     ///
     /// The leader sends all that was missed at once. On a nearly full disk, that would take the space of the running snapshot, or of
     /// the next one, which only a survey begins. A follower that keeps up never waits for this, because the quorum may need it.
-    fn catch_up_must_wait(&mut self) -> bool {
+    pub(crate) fn catch_up_must_wait(&self) -> bool {
         if !self.space.is_nearly_full() || crate::mutant!("log-outruns-survey") {
             return false;
         }
         if self.snapshots.taking_bytes() > 0 {
             return !crate::mutant!("log-outruns-snapshot");
         }
-        let is_survey_owed = self.survey.unsurveyed_bytes > self.space.window_bytes();
-        if is_survey_owed {
-            self.survey.hurry();
-        }
-        is_survey_owed
+        self.survey.unsurveyed_bytes > self.space.window_bytes()
     }
 
     /// How many of a leader's entries a follower takes now. The leader has committed those up to `commit`.
     pub(crate) fn admit_entries(&mut self, entries: &[Entry], commit: Index, space: Space) -> usize {
         let has_backlog = entries.first().is_some_and(|first| first.index <= commit);
-        if self.log_must_wait(space) || (has_backlog && self.catch_up_must_wait()) {
+        if self.log_must_wait(space) {
+            return 0;
+        }
+        if has_backlog && self.catch_up_must_wait() {
+            if self.snapshots.taking_bytes() == 0 {
+                self.survey.hurry();
+            }
             return 0;
         }
         let count =
