@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::{Buf, Bytes};
-use kv_client::internal::health::Obstacle;
+use bytes::Bytes;
+use kv_client::internal::health::{Health, Obstacle};
 use raft::core::{Growth, Reason, RequestError, RoleName};
 use raft::internal::{ReservedSpace, Shortage, spare_space};
+use serde::{Deserialize, Serialize};
 
 use super::Service;
 use super::survey::SPARE_BYTES;
@@ -34,6 +35,25 @@ const SEARCH_PAUSE_MS: u64 = 2_000;
 
 /// All commands wait during a transfer. So one that has failed is repeated only after this many election timeouts.
 const TRANSFER_PAUSE_TIMEOUTS: u64 = 10;
+
+/// A member's answer to [`SPARE_BYTES`].
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Offer {
+    /// Zero unless a quorum could rely on the member.
+    spare_bytes: u64,
+    can_lead: bool,
+}
+
+impl Offer {
+    fn new(health: Health, measured_bytes: u64) -> Self {
+        // All members are short of space here, and a front does not concern a delete.
+        let health = health.without(Obstacle::ShortOfSpace).without(Obstacle::FrontHolds);
+        if health.why_unhealthy().is_some() {
+            return Self::default();
+        }
+        Self { spare_bytes: measured_bytes, can_lead: health.why_no_successor().is_none() }
+    }
+}
 
 impl Service {
     /// Whether this is a delete on a leader that has too little space to delete all keys.
@@ -93,16 +113,17 @@ impl Service {
         let configuration = Arc::clone(&node.membership.borrow().configuration);
         let mut roomy = BTreeMap::new();
         for (member, answer) in answers {
-            let spare_bytes = answer.unwrap_or_default().try_get_u64_le().unwrap_or(0);
-            if spare_bytes >= needed_bytes && configuration.is_voter(member) {
-                roomy.insert(member, spare_bytes);
+            let offer: Offer = postcard::from_bytes(&answer.unwrap_or_default()).unwrap_or_default();
+            if offer.spare_bytes >= needed_bytes && configuration.is_voter(member) {
+                roomy.insert(member, offer);
             }
         }
         if roomy.contains_key(&node.raft.id()) || !configuration.is_quorum(&roomy.keys().copied().collect()) {
             return None;
         }
+        roomy.retain(|_, offer| offer.can_lead);
         let (to, _) =
-            roomy.into_iter().max_by_key(|(id, spare_bytes)| (node.raft.priority_of(*id), *spare_bytes))?;
+            roomy.into_iter().max_by_key(|(id, offer)| (node.raft.priority_of(*id), offer.spare_bytes))?;
         tracing::warn!(%to, "transferring the leadership to a member that has the disk space for the delete");
         match node.raft.transfer_leadership(Some(to)).await.as_ref().map_err(RequestError::reason) {
             Ok(leader) => Some(Reason::NotLeader { leader: Some(*leader) }),
@@ -116,15 +137,11 @@ impl Service {
         }
     }
 
-    /// This member's answer to [`SPARE_BYTES`]. It offers none if anything but its space keeps it from leading.
     pub(super) fn encoded_spare_bytes(&self) -> Bytes {
-        let health = self.health().without(Obstacle::ShortOfSpace);
-        let is_fit = health.why_no_successor().is_none() && !health.has(Obstacle::StateBehind);
-        let bytes = match self.local.node() {
-            Some(node) if is_fit => spare_space(&node.raft).measured_bytes().unwrap_or(0),
-            _ => 0,
-        };
-        Bytes::copy_from_slice(&bytes.to_le_bytes())
+        let measured_bytes = self.local.node().and_then(|node| spare_space(&node.raft).measured_bytes());
+        postcard::to_stdvec(&Offer::new(self.health(), measured_bytes.unwrap_or(0)))
+            .unwrap_or_default()
+            .into()
     }
 
     pub(in crate::server) fn reserve_tombstones(
@@ -145,5 +162,18 @@ impl Service {
             }
             Reason::NoSpace { growth: Growth::Frees, full: [node.raft.id()].into() }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_repairs_values_has_room_but_does_not_take_over() {
+        let offer = |obstacle: Obstacle| Offer::new(obstacle.into(), 9);
+        assert_eq!(offer(Obstacle::ShortOfSpace), Offer { spare_bytes: 9, can_lead: true });
+        assert_eq!(offer(Obstacle::ValuesDamaged), Offer { spare_bytes: 9, can_lead: false });
+        assert_eq!(offer(Obstacle::ApplyStalled), Offer { spare_bytes: 0, can_lead: false });
     }
 }
