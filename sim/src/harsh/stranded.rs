@@ -68,7 +68,7 @@ impl HarshSteps<'_> {
         } else {
             self.fill_log(node).await?;
         }
-        let mut resets = self.cluster.transfer_resets();
+        let mut resets = self.cluster.transfer_resets(node);
         self.release_lock().await?;
         let bound_ns = TIMEOUTS_MAX * self.context.scenario.raft.election_timeout_ns();
         for (client, call) in [("watch", watcher), ("call that waits for a lock", waiter)] {
@@ -76,10 +76,10 @@ impl HarshSteps<'_> {
             let wait = || self.right_within(bound_ns, RULE, || (!call.is_finished()).then(silent));
             match wait().await {
                 // Each reset takes the member's leader away until they connect again, and without one it keeps its clients.
-                Err(failure) if failure.rule == RULE && self.cluster.transfer_resets() > resets => {
+                Err(failure) if failure.rule == RULE && self.cluster.transfer_resets(node) > resets => {
                     self.watch_until(self.context.time.now_ns() + RECONNECT_NS).await?;
                     wait().await?;
-                    resets = self.cluster.transfer_resets();
+                    resets = self.cluster.transfer_resets(node);
                 }
                 ended => ended?,
             }

@@ -91,8 +91,8 @@ struct Shared {
     audited: Mutex<Option<Index>>,
     crashes: AtomicU32,
     wiped: AtomicU32,
-    /// How many connections were reset to break a transfer.
-    transfer_resets: AtomicU32,
+    /// The receiver of each transfer that a reset has broken.
+    transfer_resets: Mutex<Vec<u8>>,
     /// The healed nodes, once the cluster is healed.
     healed: Mutex<Option<BTreeSet<u8>>>,
     /// The node that [`Fault::CutLeaders`](crate::plan::Fault::CutLeaders) currently cuts off.
@@ -130,7 +130,7 @@ impl Cluster {
             audited: Mutex::new(is_audited.then_some(Index::ZERO)),
             crashes: AtomicU32::new(0),
             wiped: AtomicU32::new(0),
-            transfer_resets: AtomicU32::new(0),
+            transfer_resets: Mutex::default(),
             healed: Mutex::default(),
             cut_leader: Mutex::default(),
             reads: Reads::default(),
@@ -189,9 +189,9 @@ impl Cluster {
         options::member(node, incarnation)
     }
 
-    /// How many connections were reset to break a transfer of a snapshot. That goes on after the healing.
-    pub fn transfer_resets(&self) -> u32 {
-        self.shared.transfer_resets.load(Ordering::Relaxed)
+    /// How many connections were reset to break a transfer to `node`. That goes on after the healing.
+    pub fn transfer_resets(&self, node: u8) -> usize {
+        self.shared.transfer_resets.lock().iter().filter(|to| **to == node).count()
     }
 
     /// How many disks were lost.

@@ -105,7 +105,7 @@ impl Cluster {
             context.time.sleep(after_ns).await;
             if running() == number {
                 context.note(&format!("the connections of n{from} and n{to} are reset during a transfer"));
-                shared.transfer_resets.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                shared.transfer_resets.lock().push(to);
                 context.network.reset(host(from), host(to), true);
             }
         });

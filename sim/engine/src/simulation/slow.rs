@@ -20,7 +20,10 @@ const ELECTIONS_MAX: u64 = 2;
 /// The timeouts of connections are shorter here than on a real node. A round trip must fit.
 const ROUND_TRIP_NS_MAX: u64 = 240 * MILLISECOND;
 
-/// The changes of the leader to a member with a higher priority.
+/// The step at which a leader begins a transfer for the priority of another member.
+const HANDS_OVER: &str = "transfer/to-a-higher-priority";
+
+/// The changes from a leader that has reached that step to a member with a higher priority.
 struct Handovers {
     leader: Option<u8>,
     count: u64,
@@ -65,7 +68,7 @@ impl Simulation {
     fn count_handovers(&self, handovers: &mut Handovers) -> u64 {
         if let Some(new) = self.cluster.leader()
             && let Some(old) = handovers.leader.replace(new)
-            && self.context.has_priorities
+            && self.context.ambushes.nodes_at(HANDS_OVER).contains(&old)
         {
             handovers.count += u64::from(self.context.priority_of(new) > self.context.priority_of(old));
         }
@@ -74,6 +77,7 @@ impl Simulation {
 
     /// The first write may have to wait for an election.
     async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
+        self.context.ambushes.record(HANDS_OVER);
         let handovers = Mutex::new(Handovers { leader: self.cluster.leader(), count: 0 });
         let elections = || {
             let preferred = self.count_handovers(&mut handovers.lock());
