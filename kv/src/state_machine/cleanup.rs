@@ -79,6 +79,8 @@ struct Progress {
     trim: Option<Trim>,
     /// The values before this position were verified for the release of a lost store.
     verified: Position,
+    /// Whether the release has waited for a repair since then.
+    is_verification_old: bool,
     /// Whether its files could not be searched for the values that the current store lacks.
     needs_whole_lost_store: bool,
     last_lost_revision: Option<Revision>,
@@ -369,7 +371,13 @@ impl StoreCleanup {
             return Ok(Some(file.table.bytes()));
         }
         if !raft::mutant!("lost-store-unsearched") && !self.has_saved_last_copies(progress, &files) {
+            progress.is_verification_old = true;
             return Ok(None);
+        }
+        // A repair can take any time, and another file may have been damaged meanwhile.
+        if std::mem::take(&mut progress.is_verification_old) && !raft::mutant!("lost-store-verified-early") {
+            progress.verified = Position::default();
+            return Ok(Some(0));
         }
         progress.closed.append(&mut self.store_dir.release_lost()?);
         Ok(Some(0))
