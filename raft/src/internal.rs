@@ -27,6 +27,8 @@ pub struct SpaceNeeds {
     pub running_bytes: u64,
     /// The *cleanup reserve*: what it takes to delete any part of the data, and then to free its space.
     pub cleanup_bytes: u64,
+    /// What a snapshot writes to link the store's files, besides the state itself.
+    pub link_bytes: u64,
     /// Whether the cleanup is copying the store, and so is using that reserve. It is set from the second step of a copy until
     /// the old store is removed.
     pub is_copying: bool,

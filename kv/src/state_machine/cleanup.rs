@@ -290,6 +290,7 @@ impl StoreCleanup {
         let largest_file_bytes = files.largest_bytes();
         let mut counts = self.shared.space();
         counts.largest_file_bytes = largest_file_bytes;
+        counts.value_files = files.len() as u64;
         counts.set_copied(copied_bytes);
         Room {
             spare_bytes,

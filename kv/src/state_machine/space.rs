@@ -32,6 +32,8 @@ const ROW_OVERHEAD_BYTES: u64 = 10;
 const LEASE_BYTES: u64 = 9;
 /// What the store has of a value in a file: its checksum, and its line in the file's table.
 const SEPARATED_BYTES: u64 = 20;
+/// What a snapshot writes for each value file that it links: two lines of its manifest, and the heads of a frame, a block and a table.
+const LINK_BYTES: u64 = 112;
 
 /// The rows of a session are part of a checkpoint's batch.
 const RESPONSE_CHECKPOINT_COPIES: u64 = BATCH_COPIES;
@@ -88,6 +90,8 @@ pub(super) struct SpaceCounts {
     copied_bytes: u64,
     /// The size of the largest value file, at the last step of the cleanup.
     pub(super) largest_file_bytes: u64,
+    /// How many value files there were at that step.
+    pub(super) value_files: u64,
     pub(super) responses: KeptResponses,
 }
 
@@ -157,7 +161,8 @@ impl SpaceCounts {
 
     pub(super) fn needs(&self) -> SpaceNeeds {
         let in_store = store_bytes(self.tombstone_bytes);
-        let in_snapshot = self.tombstone_bytes + self.deleted_bytes;
+        let link_bytes = if raft::mutant!("links-unreserved") { 0 } else { LINK_BYTES * self.value_files };
+        let in_snapshot = self.tombstone_bytes + self.deleted_bytes + link_bytes;
         let for_copy = store_bytes((self.row_bytes + self.deleted_bytes).saturating_sub(self.copied_bytes));
         let for_rewrite = if raft::mutant!("rewrite-unreserved") { 0 } else { self.largest_file_bytes };
         let for_responses = RESPONSE_CLEANUP_COPIES * self.responses.bytes;
@@ -169,6 +174,7 @@ impl SpaceCounts {
             } else {
                 in_store + in_snapshot + for_copy + for_rewrite + for_responses
             },
+            link_bytes,
             is_copying: self.copied_bytes > 0,
         }
     }

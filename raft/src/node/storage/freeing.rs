@@ -68,6 +68,7 @@ impl<S: StateMachine> Storage<S> {
     /// discarded one. Otherwise clients could use up their space.
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
         let needs = self.machine.space_needs();
+        self.snapshots.set_link_bytes(needs.link_bytes);
         // A load replaces what no checkpoint has begun to write, and must not wait for its space.
         let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
         let checkpoint_bytes = if is_replaced { 0 } else { needs.checkpoint_bytes };

@@ -138,6 +138,8 @@ pub(crate) struct Snapshots {
     unsaved_bytes: u64,
     /// The size that a file would have now, if the state machine knows it.
     next_bytes: Option<u64>,
+    /// What its links to the store's files would add to that.
+    link_bytes: u64,
     /// The last entry of the last file that was loaded.
     loaded: Index,
     entries_min: u64,
@@ -169,6 +171,7 @@ impl Snapshots {
             log_bytes: 0,
             unsaved_bytes: 0,
             next_bytes: None,
+            link_bytes: 0,
             loaded: Index::ZERO,
             entries_min,
             log_bytes_min,
@@ -258,6 +261,10 @@ impl Snapshots {
         self.next_bytes = bytes;
     }
 
+    pub(crate) fn set_link_bytes(&mut self, bytes: u64) {
+        self.link_bytes = bytes;
+    }
+
     /// Whether to write a snapshot now. `applied` is the last applied entry. If so, the snapshot counts as started.
     ///
     /// Waiting until the log since the last snapshot is as large as the next file limits the cost of writing snapshots.
@@ -336,7 +343,7 @@ impl Snapshots {
     /// last snapshot and the log applied since.
     fn next_file_bytes(&self) -> u64 {
         let most = || self.dir.newest_size().1.saturating_add(self.unsaved_bytes);
-        self.next_bytes.unwrap_or_else(most)
+        self.next_bytes.map_or_else(most, |bytes| bytes.saturating_add(self.link_bytes))
     }
 
     /// How much larger than the newest file a new one would be, without linked files.
