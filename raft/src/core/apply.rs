@@ -149,26 +149,28 @@ impl Raft {
         if is_discarded { applying } else { applying.max(applied.next()) }
     }
 
-    /// Gives up the state and the committed part of the log, for a snapshot from another member. Returns the new start of the log.
-    /// No entries may be being applied.
+    /// Gives up the state and the committed entries up to `confirmed`, for a snapshot from another member. Returns the new start of
+    /// the log. No entries may be being applied.
     ///
-    /// A leader does not do that, nor a node whose log is just being restarted, nor one that has committed entries after
-    /// `confirmed`: it may have the only copy of those that can still be reached.
+    /// Later entries stay in the log, because this node may have the only copy of them that can still be reached. If the log no
+    /// longer has them, nothing is given up. Nor does a leader give up anything, or a node whose log is just being restarted.
     #[cfg(feature = "node")]
     pub(crate) fn discard_state(&mut self, confirmed: Index) -> Option<Index> {
-        let is_confirmed = self.shared.commit <= confirmed || crate::mutant!("discard-beyond-confirmed");
-        if self.role() == super::RoleName::Leader || self.shared.log.is_restarting() || !is_confirmed {
+        let log = &self.shared.log;
+        if self.role() == super::RoleName::Leader || log.is_restarting() || confirmed < log.prev().index {
             return None;
         }
         crate::sometimes!("apply/state-discarded");
-        let through = self.shared.commit.min(self.shared.log.durable());
+        let committed = self.shared.commit.min(log.durable());
+        let through =
+            if crate::mutant!("discard-beyond-confirmed") { committed } else { committed.min(confirmed) };
         self.input(|raft| {
             let shared = &mut raft.shared;
             shared.log.compact(through);
             shared.configurations.compacted(through);
             shared.machine = MachineState::NeedsSnapshot;
             shared.is_discarded = true;
-            shared.applying = through;
+            shared.applying = committed;
             shared.forget_committed();
         });
         Some(through)

@@ -150,7 +150,9 @@ mod tests {
             ..Boot::new(snapshot(0).configuration)
         };
         let mut raft = Raft::new(Config::new(NodeId(1)), boot).unwrap();
-        assert_eq!(raft.discard_state(Index(4)), None);
+        assert_eq!(raft.discard_state(Index(4)), Some(Index(4)));
+        assert_eq!((raft.status().prev.index, raft.snapshot_wanted_from()), (Index(4), Index(5)));
+        assert_eq!(raft.discard_state(Index(3)), None);
         assert_eq!(raft.discard_state(Index(7)), Some(Index(5)));
         assert_eq!((raft.last_log_id().index, raft.snapshot_wanted_from()), (Index(9), Index(5)));
         raft.offer_snapshot(snapshot(4));

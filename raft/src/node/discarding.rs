@@ -94,7 +94,7 @@ impl<S: StateMachine> EventLoop<S> {
         let is_intact = !is_damaged && !self.raft.is_state_behind();
         self.intact_states.set_own(if is_intact { self.storage.intact_state() } else { None });
 
-        match self.storage.tick_discard(self.peers.take_snapshot_progress()) {
+        match self.storage.tick_discard(self.raft.commit(), self.peers.take_snapshot_progress()) {
             Due::Nothing => {}
             Due::AskVoters => self.intact_states.inquire(Inquiry::States),
             Due::Discard(confirmation) => {
@@ -111,9 +111,8 @@ impl<S: StateMachine> EventLoop<S> {
         }
         // Those members have committed other entries than this one.
         states.retain(|id, _| !self.conflicts.history.strangers().contains_key(id));
-        let commit = self.raft.status().commit;
         if let Some(through) =
-            self.storage.voters_answered(self.options.core.id, commit, self.raft.configuration(), &states)
+            self.storage.voters_answered(self.options.core.id, self.raft.configuration(), &states)
         {
             self.intact_states.inquire(Inquiry::Verification { through });
         }

@@ -1,6 +1,7 @@
 //! Deletes on full disks. Freeing space first takes space: for tombstones, and for a copy of the rows and values that stay.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::DeleteRangeRequest;
@@ -271,11 +272,27 @@ impl Filling<'_> {
             // The tombstones of a compaction's own revision stay until the next one.
             self.compact().await?;
             self.leave_last_copy_to_small_member();
-            self.steps
-                .until_cleaned(RETURN, || self.members.iter().find_map(|node| self.is_away(*node)))
-                .await?;
+            let away = || self.members.iter().find_map(|node| self.is_away(*node));
+            tokio::select! {
+                biased;
+                returned = self.steps.until_cleaned(RETURN, away) => returned?,
+                never = self.keep_committing(), if self.is_busy() => match never {},
+            }
         }
         Ok(())
+    }
+
+    /// Whether the small member must return while a client sends commands.
+    fn is_busy(&self) -> bool {
+        self.small_member.is_some() && Random::stream(self.steps.context.seed, "a busy return").chance(300)
+    }
+
+    /// Lengthens the log, and leaves the state as it is.
+    async fn keep_committing(&self) -> Infallible {
+        loop {
+            let _ = self.client.delete(KeyRange::Key("none".into()), false).await;
+            self.steps.context.time.sleep(SECOND / 50).await;
+        }
     }
 
     /// Deletes the keys, or waits until their lease has expired.

@@ -8,9 +8,10 @@
 //! It does that only if all of this holds:
 //!
 //! 1. It has lacked space for [`PATIENCE_TICKS`], in which it has completed no snapshot, and has received or loaded none.
-//! 2. A majority of the voters, without it, have just said that they hold an intact state with all of its committed entries.
+//! 2. A majority of the voters, without it, have just said that they hold an intact state with all entries that it had committed
+//!    a moment before it asked. While clients write, it has later ones too. Its log keeps those that the voters have not confirmed.
 //!    Each has lately read its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last copy.
-//!    That snapshot has what the member had committed when it asked. Values of the seconds since were just written, and are not read.
+//!    That snapshot has what the member had committed at its first question. Values of the seconds since were just written, and are not read.
 //! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
@@ -35,6 +36,8 @@ const PATIENCE_TICKS: u32 = 500;
 pub(crate) const VERIFIED_TICKS: u32 = 3 * PATIENCE_TICKS;
 /// For how long a confirmation is valid.
 const CONFIRMED_TICKS: u32 = 50;
+/// How long the voters get to apply an entry, before the member asks them for it.
+const APPLY_TICKS: u32 = 50;
 /// A discard must free at least this part of the member's files. Otherwise the next few writes would fill the disk again.
 const FREED_PART_MIN: u64 = 8;
 
@@ -53,6 +56,7 @@ pub(crate) struct IntactState {
 /// The member that lacks space.
 pub(super) struct FullMember {
     pub(super) id: NodeId,
+    /// The voters must have applied this entry.
     pub(super) commit: Index,
     /// What a discard would free.
     pub(super) own_bytes: u64,
@@ -73,9 +77,10 @@ impl FullMember {
         confirming
             .retain(|id, state| *id != self.id && state.applied >= self.commit && self.is_relieved_by(state));
         let copy_bytes = confirming.values().map(|state| state.copy_bytes).max()?;
+        let through = confirming.values().map(|state| state.applied).min()?;
         let is_majority =
             voters.is_quorum(&confirming.into_keys().collect()) || crate::mutant!("discard-unconfirmed");
-        is_majority.then_some(Confirmation { through: self.commit, copy_bytes })
+        is_majority.then_some(Confirmation { through, copy_bytes })
     }
 
     fn is_relieved_by(&self, state: &IntactState) -> bool {
@@ -111,6 +116,8 @@ pub(super) struct DiscardTimer {
     ticks: u32,
     /// With the tick at which it expires.
     confirmation: Option<(Confirmation, u32)>,
+    /// The commit index [`APPLY_TICKS`] before the last question. While clients write, no answer reaches the current one.
+    pub(super) earlier_commit: Option<Index>,
     /// The entry that the voters' verified snapshots must have: the commit index when the member first asked for that. It does not
     /// follow later commits, or a long verification would never count.
     pub(super) must_be_verified: Option<Index>,
@@ -118,8 +125,13 @@ pub(super) struct DiscardTimer {
 
 impl DiscardTimer {
     /// Counts a tick at which the member lacks space. `is_busy`: a worker uses the state.
-    pub(super) fn tick(&mut self, is_busy: bool) -> Due {
+    pub(super) fn tick(&mut self, commit: Index, is_busy: bool) -> Due {
         self.ticks = self.ticks.saturating_add(1);
+        if self.ticks % PATIENCE_TICKS == PATIENCE_TICKS - APPLY_TICKS
+            || crate::mutant!("discard-chases-commit")
+        {
+            self.earlier_commit = Some(commit);
+        }
         match self.confirmation {
             Some((confirmation, expiry)) if self.ticks < expiry && !is_busy => Due::Discard(confirmation),
             _ if crate::mutant!("full-member-stays-full") => Due::Nothing,
@@ -221,18 +233,32 @@ mod tests {
     fn a_confirmation_counts_only_for_a_moment_and_only_while_space_lacks() {
         let confirmation = Confirmation { through: Index(10), copy_bytes: 100 };
         let mut timer = DiscardTimer::default();
-        assert!((1..PATIENCE_TICKS).all(|_| timer.tick(false) == Due::Nothing));
-        assert_eq!(timer.tick(false), Due::AskVoters);
+        assert!((1..PATIENCE_TICKS).all(|_| timer.tick(Index(10), false) == Due::Nothing));
+        assert_eq!(timer.tick(Index(10), false), Due::AskVoters);
         let mut relieved = timer;
         relieved.restart();
         relieved.confirm(confirmation);
-        assert_eq!(relieved.tick(false), Due::Nothing);
+        assert_eq!(relieved.tick(Index(10), false), Due::Nothing);
 
         timer.confirm(confirmation);
-        assert_eq!(timer.tick(true), Due::Nothing);
-        assert_eq!(timer.tick(false), Due::Discard(confirmation));
-        assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(true) == Due::Nothing));
-        assert_eq!(timer.tick(false), Due::Nothing);
+        assert_eq!(timer.tick(Index(10), true), Due::Nothing);
+        assert_eq!(timer.tick(Index(10), false), Due::Discard(confirmation));
+        assert!((0..CONFIRMED_TICKS).all(|_| timer.tick(Index(10), true) == Due::Nothing));
+        assert_eq!(timer.tick(Index(10), false), Due::Nothing);
+    }
+
+    #[test]
+    fn voters_confirm_what_they_have_applied_while_clients_write() {
+        let mut timer = DiscardTimer::default();
+        let mut commit = Index(1);
+        while timer.tick(commit, false) != Due::AskVoters {
+            commit = commit.next();
+        }
+        let behind_by = |entries| IntactState { applied: Index(commit.0 - entries), ..SMALL };
+        let states = BTreeMap::from([(NodeId(2), behind_by(1)), (NodeId(3), behind_by(3))]);
+        let member = FullMember { commit: timer.earlier_commit.unwrap(), ..MEMBER };
+        let confirmation = member.confirmation(&Configuration::of_voters((1..=3).map(NodeId)), &states);
+        assert_eq!(confirmation.unwrap().through, Index(commit.0 - 3));
     }
 
     #[test]
@@ -240,7 +266,7 @@ mod tests {
         let mut timer = DiscardTimer { ticks: PATIENCE_TICKS + 3, ..DiscardTimer::default() };
         timer.confirm(Confirmation { through: Index(7), copy_bytes: 1 });
         timer.pause();
-        assert_eq!(timer.tick(false), Due::AskVoters);
+        assert_eq!(timer.tick(Index(10), false), Due::AskVoters);
     }
 
     #[test]

@@ -216,7 +216,7 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// `is_receiving`: another member's snapshot is arriving.
-    pub(crate) fn tick_discard(&mut self, is_receiving: bool) -> Due {
+    pub(crate) fn tick_discard(&mut self, commit: Index, is_receiving: bool) -> Due {
         let is_working = is_receiving || self.loading.is_running();
         if !self.lacks_space() || is_working || self.machine.discardable_bytes().is_none() {
             self.discard_timer.restart();
@@ -230,18 +230,18 @@ impl<S: StateMachine> Storage<S> {
             self.discard_timer.pause();
             return Due::Nothing;
         }
-        self.discard_timer.tick(self.checkpoints.is_writing() || !self.checkpoints.is_idle())
+        self.discard_timer.tick(commit, self.checkpoints.is_writing() || !self.checkpoints.is_idle())
     }
 
-    /// These members hold their states intact. This one is `id`, and has committed up to `commit`. Returns an entry if they should verify
-    /// snapshots that have it. That is costly, so it waits until nothing else is missing.
+    /// These members hold their states intact. This one is `id`. Returns an entry if they should verify snapshots that have it.
+    /// That is costly, so it waits until nothing else is missing.
     pub(crate) fn voters_answered(
         &mut self,
         id: NodeId,
-        commit: Index,
         voters: &Configuration,
         states: &BTreeMap<NodeId, IntactState>,
     ) -> Option<Index> {
+        let commit = self.discard_timer.earlier_commit?;
         let discardable_bytes = self.machine.discardable_bytes()?;
         let free_bytes = self.unpromised_bytes?;
         // The snapshot's links are mostly the store's own files.
