@@ -34,7 +34,7 @@ impl Raft {
         self.input(|raft| raft.shared.space = space);
     }
 
-    /// Says whether this node is a learner whose last report of its space does not yet include the state that it has received.
+    /// Says whether this node's last report of its space lacks so much of its data that it says nothing.
     #[cfg(feature = "node")]
     pub(crate) const fn set_unmeasured(&mut self, is_unmeasured: bool) {
         self.shared.is_unmeasured = is_unmeasured;
@@ -43,6 +43,14 @@ impl Raft {
     #[cfg(feature = "node")]
     pub(crate) const fn is_unmeasured(&self) -> bool {
         self.shared.is_unmeasured
+    }
+
+    /// The number and the size of the entries after `index` that are in memory.
+    #[cfg(feature = "node")]
+    pub(crate) fn in_memory_after(&self, index: super::Index) -> (u64, u64) {
+        let last = self.last_log_id().index;
+        let after = index.max(self.shared.log.released()).min(last);
+        (last.0 - after.0, self.shared.log.bytes_between(after, last))
     }
 
     /// Whether the leader must be told not to promote this node yet. It promotes only `joining` learners by itself.

@@ -128,6 +128,7 @@ impl<S: StateMachine> EventLoop<S> {
         // A failed measurement counts too. Otherwise writes would wait for ever on a disk that cannot be measured.
         self.window.measured(self.storage.measured_through());
         self.learner_space.measured(self.storage.measured_through());
+        self.voter_space.measured(self.storage.measured_through());
         let Some(space) = self.storage.measured(free_bytes) else { return };
         let before = self.raft.space();
         let id = self.options.core.id;

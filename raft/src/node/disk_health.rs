@@ -9,7 +9,7 @@ use crate::core::{Index, Raft, ReadyNumber, Space};
 pub struct DiskHealth {
     /// Whether its free space is sufficient.
     pub space: Space,
-    /// Whether the node is a learner, and `space` does not yet include the state that it has received.
+    /// Whether `space` says nothing yet, because the node catches up with data that might not fit.
     pub is_unmeasured: bool,
     /// Whether the oldest write to the log has taken an election timeout.
     pub is_stalled: bool,

@@ -38,6 +38,7 @@ use super::removal::Removal;
 use super::status::NodeStatus;
 use super::storage::space::Window;
 use super::storage::{Completion, Storage};
+use super::voter_space::VoterSpace;
 use super::write_window::{Proposal, WriteWindow};
 
 /// How many inputs of each kind one turn takes at most, so that no kind starves the others.
@@ -77,9 +78,10 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) options: NodeOptions,
     pub(super) priorities: Arc<Priorities>,
     pub(super) intact_states: Arc<IntactStates>,
-    disk: DiskMonitor,
+    pub(super) disk: DiskMonitor,
     pub(super) lag: LagMonitor,
     pub(super) learner_space: LearnerSpace,
+    pub(super) voter_space: VoterSpace,
     clock: SharedClock,
 }
 
@@ -108,6 +110,7 @@ impl<S: StateMachine> EventLoop<S> {
         Self {
             conflicts,
             learner_space: LearnerSpace::new(options.core.id),
+            voter_space: VoterSpace::new(),
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
@@ -141,7 +144,7 @@ impl<S: StateMachine> EventLoop<S> {
         let mut timer = self.clock.sleep_until(next_tick);
         self.peers.follow(&self.raft, false);
         self.offer_own_snapshot();
-        self.update_learner_space();
+        self.update_unmeasured();
         let reason = loop {
             if let Some(reason) = self.turn(&mut inputs, &mut timer, &mut next_tick).await {
                 break reason;
@@ -246,7 +249,7 @@ impl<S: StateMachine> EventLoop<S> {
         self.observe_time();
         let oldest_write = self.unfinished.front().map(|ready| ready.number);
         self.recorder.tick(&self.raft, oldest_write);
-        self.update_learner_space();
+        self.update_unmeasured();
         self.disk.tick(&self.raft, oldest_write);
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
@@ -427,7 +430,7 @@ impl<S: StateMachine> EventLoop<S> {
                 let body = MessageBody::InstallSnapshot { meta: file.meta.clone() };
                 self.received.push(file);
                 self.step(Message { from, to: self.options.core.id, term, body });
-                self.update_learner_space();
+                self.update_unmeasured();
             }
             Incoming::DiskFailed(reason) => return Some(StopReason::Failed(reason)),
             Incoming::Unreachable(peer) => self.raft.report_unreachable(peer),
@@ -456,37 +459,7 @@ impl<S: StateMachine> EventLoop<S> {
         None
     }
 
-    /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
-    /// sends them again.
-    fn on_message(&mut self, mut message: Message) {
-        if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body
-            && !entries.is_empty()
-        {
-            entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
-            if entries.is_empty() {
-                return self.lag.dropped_append(*commit);
-            }
-            self.learner_space.received(entries);
-        }
-        self.step(message);
-        self.update_learner_space();
-    }
-
-    /// Runs after each message, because the next one may be the heartbeat whose answer gets this node promoted.
-    fn update_learner_space(&mut self) {
-        let is_unmeasured = self.options.space.low_bytes > 0
-            && !self.raft.configuration().is_voter(self.options.core.id)
-            && self.learner_space.update(&self.raft, self.storage.fitting_entry_bytes());
-        if is_unmeasured && self.learner_space.is_measurement_due(self.storage.applied().index) {
-            self.storage.measure_soon();
-        }
-        if is_unmeasured != self.raft.is_unmeasured() {
-            self.raft.set_unmeasured(is_unmeasured);
-            self.disk.publish_space(&self.raft);
-        }
-    }
-
-    fn step(&mut self, message: Message) {
+    pub(super) fn step(&mut self, message: Message) {
         if self.is_fenced() {
             return;
         }

@@ -7,7 +7,7 @@
 //! While clients write, some entries are always newer than any measurement. So the learner becomes unmeasured again only when
 //! so many have arrived that they might not fit.
 
-use crate::core::{Entry, Index, MachineState, NodeId, Raft};
+use crate::core::{Index, MachineState, NodeId, Raft};
 
 pub(super) struct LearnerSpace {
     id: NodeId,
@@ -26,8 +26,8 @@ impl LearnerSpace {
         Self { id, was_catching_up: true, needed: Index::ZERO, later_bytes: 0, measured: Index::ZERO }
     }
 
-    pub(super) fn received(&mut self, entries: &[Entry]) {
-        self.later_bytes += entries.iter().map(Entry::size_bytes).sum::<u64>();
+    pub(super) fn received(&mut self, bytes: u64) {
+        self.later_bytes += bytes;
     }
 
     pub(super) const fn measured(&mut self, through: Index) {

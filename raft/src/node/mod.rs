@@ -11,7 +11,9 @@
 //! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
 //! | `discarding.rs`, `intact_states.rs` | let a member with a full disk discard its state, if the voters confirm theirs |
 //! | `lag.rs` | notices that the state has fallen behind the cluster |
+//! | `intake.rs` | takes a leader's entries as far as the disk has space |
 //! | `learner_space.rs` | tells whether a learner has measured its disk since it got its state |
+//! | `voter_space.rs` | tells whether a voter's backlog might fill its disk |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
 //! | `cluster_time.rs` | the time that leaders stamp on commands |
@@ -37,6 +39,7 @@ mod events;
 pub(crate) mod handle;
 mod holds;
 mod intact_states;
+mod intake;
 mod lag;
 mod learner_space;
 mod options;
@@ -52,6 +55,7 @@ mod status;
 pub(crate) mod storage;
 #[cfg(test)]
 mod testing;
+mod voter_space;
 mod why;
 mod write_window;
 

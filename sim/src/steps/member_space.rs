@@ -27,8 +27,9 @@ const REMOVAL_PER_MILLE: u32 = 300;
 const KEY_BYTES: usize = 500;
 const KEYS_PER_BATCH: usize = 4;
 const BATCHES: usize = 20;
+pub(super) const LONG_KEYS_BYTES: u64 = (BATCHES * KEYS_PER_BATCH * KEY_BYTES) as u64;
 /// A learner with this much room above its low limit can receive the keys. But they and their reserve take 4.5 times their size.
-const SMALL_ROOM_BYTES: u64 = (4 * BATCHES * KEYS_PER_BATCH * KEY_BYTES) as u64;
+const SMALL_ROOM_BYTES: u64 = 4 * LONG_KEYS_BYTES;
 
 /// Simulated states are tiny. This delay of a learner's measurements stands for the time that it takes to apply a real log.
 const MEASUREMENT_NS: u64 = SECOND;
@@ -75,11 +76,11 @@ impl StoreSteps<'_> {
     }
 
     /// Members of the previous release do not report their health.
-    fn has_newest_version(&self, node: u8) -> bool {
+    pub(super) fn has_newest_version(&self, node: u8) -> bool {
         self.kv_reader(node).is_some_and(|it| it.cluster_version() == kv::version::ClusterVersion::NEWEST)
     }
 
-    async fn write_long_keys(&self, node: u8) -> Result<(), Failure> {
+    pub(super) async fn write_long_keys(&self, node: u8) -> Result<(), Failure> {
         let client = connect_as(&self.context, 1, vec![format!("n{node}:client")], false, 10 * SECOND);
         let put = |number| TxnOperation::Put(Put::new(format!("long/{number:0KEY_BYTES$}"), ""));
         for batch in 0..BATCHES {

@@ -10,6 +10,7 @@ use raft::core::{NodeId, RoleName};
 
 use super::StoreSteps;
 use super::forwarding::SLOWNESS;
+use super::member_space::LONG_KEYS_BYTES;
 use crate::cluster::{host, low_space_bytes};
 use crate::explain::Site;
 use crate::random::Random;
@@ -25,6 +26,8 @@ const RULE: &str = "a member that may fail can be stopped";
 const NOTICE_TIMEOUTS: u64 = 4;
 /// How many of 1,000 runs without another handicap cut a link.
 const CUT_PER_MILLE: u32 = 250;
+/// How many of 1,000 of the rest give a follower a backlog.
+const BACKLOG_PER_MILLE: u32 = 300;
 const ASK_NS_MAX: u64 = 5 * SECOND;
 /// How long the other members may take to elect a leader, and to commit a write.
 const WRITE_NS_MAX: u64 = 30 * SECOND;
@@ -37,6 +40,8 @@ enum Handicap {
     StalledDisk,
     /// It and this other follower do not reach each other.
     CutFrom(u8),
+    /// It returns from a pause, and what it has missed is going to fill its disk.
+    Backlog,
 }
 
 impl StoreSteps<'_> {
@@ -51,7 +56,7 @@ impl StoreSteps<'_> {
         let handicapped = *random.pick(&members);
         let handicap = *random.pick(&[Handicap::Nothing, Handicap::FullDisk, Handicap::StalledDisk]);
         let handicap = match handicap {
-            Handicap::Nothing => self.draw_cut(&members, handicapped),
+            Handicap::Nothing => self.draw_for_follower(&members, handicapped),
             drawn => drawn,
         };
         self.inflict(handicap, handicapped).await?;
@@ -67,6 +72,9 @@ impl StoreSteps<'_> {
         self.note(&format!("n{stopped} is paused"));
         self.cluster.machine(stopped).pause();
 
+        if matches!(handicap, Handicap::Backlog) {
+            self.watch_timeouts(2 * NOTICE_TIMEOUTS).await?;
+        }
         if let Handicap::CutFrom(partner) = handicap
             && others.len() > 1
         {
@@ -89,12 +97,15 @@ impl StoreSteps<'_> {
         Ok(())
     }
 
-    fn draw_cut(&self, members: &[u8], node: u8) -> Handicap {
+    fn draw_for_follower(&self, members: &[u8], node: u8) -> Handicap {
         let leader = self.cluster.leader();
         let partner = members.iter().find(|member| **member != node && Some(**member) != leader);
-        let is_drawn = Random::stream(self.context.seed, "a cut between followers").chance(CUT_PER_MILLE);
+        let is_cut = Random::stream(self.context.seed, "a cut between followers").chance(CUT_PER_MILLE);
+        let has_backlog = Random::stream(self.context.seed, "a backlog").chance(BACKLOG_PER_MILLE);
         match partner {
-            Some(partner) if is_drawn && leader != Some(node) => Handicap::CutFrom(*partner),
+            _ if leader == Some(node) => Handicap::Nothing,
+            Some(partner) if is_cut => Handicap::CutFrom(*partner),
+            _ if has_backlog && self.has_newest_version(node) => Handicap::Backlog,
             _ => Handicap::Nothing,
         }
     }
@@ -105,6 +116,7 @@ impl StoreSteps<'_> {
         let scenario = &self.context.scenario;
         match handicap {
             Handicap::Nothing => return Ok(()),
+            Handicap::Backlog => return Box::pin(self.return_with_backlog(node)).await,
             Handicap::FullDisk => {
                 self.cluster.machine(node).fill_disk(Some(low_space_bytes(scenario) * 3 / 4))
             }
@@ -130,8 +142,32 @@ impl StoreSteps<'_> {
                 }
             }
         }
-        let notice_ns = NOTICE_TIMEOUTS * scenario.raft.election_timeout_ns();
-        self.watch_until(self.context.time.now_ns() + notice_ns).await
+        self.watch_timeouts(NOTICE_TIMEOUTS).await
+    }
+
+    async fn watch_timeouts(&self, timeouts: u64) -> Result<(), Failure> {
+        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+        self.watch_until(self.context.time.now_ns() + timeouts * timeout_ns).await
+    }
+
+    /// Writes more than fits on the disk of a paused node, and resumes it. Simulated states are tiny, so slow measurements stand for
+    /// the time that it takes to apply a real backlog.
+    async fn return_with_backlog(&self, node: u8) -> Result<(), Failure> {
+        let scenario = &self.context.scenario;
+        let has_spare = self.tolerance(node).await?.is_some_and(|it| it.may_fail().unwrap_or(0) > 0);
+        let Some(leader) = self.cluster.leader() else { return Ok(()) };
+        if !has_spare || leader == node {
+            return Ok(());
+        }
+        self.cluster.machine(node).fill_disk(Some(low_space_bytes(scenario) + LONG_KEYS_BYTES));
+        self.watch_timeouts(NOTICE_TIMEOUTS).await?;
+        self.cluster.machine(node).pause();
+        self.write_long_keys(leader).await?;
+        self.cluster.machine(node).delay_measurements(NOTICE_TIMEOUTS * scenario.raft.election_timeout_ns());
+        self.cluster.machine(node).resume();
+        self.watch_timeouts(1).await?;
+        self.cluster.machine(node).delay_measurements(0);
+        Ok(())
     }
 
     /// What `raftkv status` would say, with the reports that `node` collects. `None` if that member or the leader does not answer.

@@ -347,10 +347,10 @@ impl SpaceWatch {
         room_bytes / DISK_BYTES_PER_BYTE
     }
 
-    /// Entries of this total size use at most half of the room above the low limit. Unlimited if there is no room to lose.
+    /// Entries of this total size use at most the room above the low limit. Unlimited if there is no room to lose.
     pub(super) fn fitting_entry_bytes(&self) -> u64 {
         let room_bytes = self.unreserved_bytes().and_then(|bytes| bytes.checked_sub(self.options.low_bytes));
-        room_bytes.map_or(u64::MAX, |bytes| bytes / DISK_BYTES_PER_BYTE / 2)
+        room_bytes.map_or(u64::MAX, |bytes| bytes / DISK_BYTES_PER_BYTE)
     }
 
     /// Whether a follower takes an entry of this size before its next measurement.

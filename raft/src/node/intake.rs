@@ -1,0 +1,52 @@
+//! Takes a leader's entries as far as the disk has space, and reports when they have outdated the last measurement of that space.
+
+use super::event_loop::EventLoop;
+use crate::core::{Entry, Message, MessageBody, RoleName};
+use crate::state_machine::StateMachine;
+
+impl<S: StateMachine> EventLoop<S> {
+    /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
+    /// sends them again.
+    pub(super) fn on_message(&mut self, mut message: Message) {
+        if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body {
+            self.voter_space.leader_committed(*commit);
+            if !entries.is_empty() {
+                entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
+                if entries.is_empty() {
+                    return self.lag.dropped_append(*commit);
+                }
+                let bytes = entries.iter().map(Entry::size_bytes).sum();
+                self.learner_space.received(bytes);
+                self.voter_space.received(entries.len(), bytes);
+            }
+        }
+        self.step(message);
+        self.update_unmeasured();
+    }
+
+    /// Runs after each message, because the next one may be the heartbeat whose answer gets a learner promoted.
+    pub(super) fn update_unmeasured(&mut self) {
+        let applied = self.storage.applied().index;
+        let fitting_bytes = self.storage.fitting_entry_bytes();
+        // A leader's write window already bounds what it has not measured.
+        let (is_unmeasured, is_measurement_due) =
+            if self.options.space.low_bytes == 0 || self.raft.role() == RoleName::Leader {
+                (false, false)
+            } else if self.raft.configuration().is_voter(self.options.core.id) {
+                let may_not_fit = self.voter_space.backlog_bytes(&self.raft) > fitting_bytes
+                    && !crate::mutant!("backlog-is-spare");
+                (may_not_fit, self.voter_space.is_measurement_due(applied))
+            } else {
+                // A promotion is not taken back, so a learner keeps a margin.
+                let is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
+                (is_unmeasured, self.learner_space.is_measurement_due(applied))
+            };
+        if is_unmeasured && is_measurement_due {
+            self.storage.measure_soon();
+        }
+        if is_unmeasured != self.raft.is_unmeasured() {
+            self.raft.set_unmeasured(is_unmeasured);
+            self.disk.publish_space(&self.raft);
+        }
+    }
+}
