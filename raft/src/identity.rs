@@ -215,7 +215,10 @@ pub fn open(disk: &dyn Disk, dir: &Path, member: NodeId, seed: u64) -> Result<Id
 /// The file is damaged and has no usable copy, or the disk failed.
 pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let first = read(disk, dir.join(IDENTITY_FILE));
-    if !matches!(first, Ok(None) | Err(IdentityError::Damaged { .. })) {
+    // A file from before any cluster may be an old one, or a neighbour's. The log shows whether the copy knows better.
+    let is_unformed = matches!(&first, Ok(Some(identity)) if identity.cluster.is_none())
+        && !crate::mutant!("unformed-identity-trusted");
+    if !is_unformed && !matches!(first, Ok(None) | Err(IdentityError::Damaged { .. })) {
         return first;
     }
     match read(disk, dir.join(COPY_FILE)) {

@@ -74,6 +74,17 @@ fn a_foreign_identity_does_not_replace_the_copy_that_the_log_confirms() {
 }
 
 #[test]
+fn the_copy_that_the_log_confirms_replaces_an_identity_without_a_cluster() {
+    let member = Member::with(&entries(1, 1..=3));
+    let dir = member.dir.path();
+    let neighbour = tempfile::tempdir().unwrap();
+    identity::open(&RealDisk, neighbour.path(), OWNER.member, 12).unwrap();
+    identity::store(&RealDisk, dir, &formed()).unwrap();
+    std::fs::copy(neighbour.path().join(IDENTITY_FILE), dir.join(IDENTITY_FILE)).unwrap();
+    assert_eq!(identity::open(&RealDisk, dir, OWNER.member, 1).unwrap(), formed());
+}
+
+#[test]
 fn the_copy_also_counts_before_the_first_log() {
     let (dir, recovered) = (tempfile::tempdir().unwrap(), Identity { log_created: false, ..formed() });
     identity::store(&RealDisk, dir.path(), &recovered).unwrap();
