@@ -52,7 +52,7 @@ pub(super) async fn run<D: Recoverable, R: Send + 'static>(
     leader: &dyn Leader,
 ) -> Infallible {
     let mut rounds =
-        Rounds { healer, raft, leader, last: None, disks: BTreeMap::new(), warnings: BTreeSet::new() };
+        Rounds { healer, raft, leader, last: None, arrivals: Arrivals::default(), warnings: BTreeSet::new() };
     let mut warned = BTreeSet::new();
     loop {
         clock::sleep(&*healer.clock, PAUSE).await;
@@ -67,14 +67,37 @@ pub(super) async fn run<D: Recoverable, R: Send + 'static>(
     }
 }
 
+/// The incarnation of each member, and until when it may be starting. Its silence before it had one says nothing.
+#[derive(Default)]
+struct Arrivals(BTreeMap<NodeId, (u64, Monotonic)>);
+
+impl Arrivals {
+    /// The members that have got their disks within `patience`, as far as this node has seen it.
+    fn starting(
+        &mut self,
+        configuration: &Configuration,
+        now: Monotonic,
+        patience: Duration,
+    ) -> BTreeSet<NodeId> {
+        let arrival = |(id, member): (&NodeId, &Member)| match self.0.get(id) {
+            Some((known, until)) if *known == member.incarnation => (*id, (*known, *until)),
+            Some(_) if !crate::mutant!("heal-removes-newcomer") => {
+                (*id, (member.incarnation, now + patience))
+            }
+            _ => (*id, (member.incarnation, now)),
+        };
+        self.0 = configuration.nodes.iter().map(arrival).collect();
+        self.0.iter().filter(|(_, (_, until))| now < *until).map(|(id, _)| *id).collect()
+    }
+}
+
 struct Rounds<'a, D, R> {
     healer: &'a Healer<D>,
     raft: &'a RaftHandle<R>,
     leader: &'a dyn Leader,
     /// The list and the commit index in the last round.
     last: Option<(List, Index)>,
-    /// The incarnation of each member, and until when it may be starting. Its silence before it had one says nothing.
-    disks: BTreeMap<NodeId, (u64, Monotonic)>,
+    arrivals: Arrivals,
     /// The problems in this round.
     warnings: BTreeSet<String>,
 }
@@ -99,8 +122,12 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
         }
         let mut situation = self.situation(configuration, &list, &status, committed);
         let election_timeout = self.healer.tick.saturating_mul(self.healer.election_timeout_ticks);
-        let starting = self.starting(configuration, election_timeout * SILENT_TIMEOUTS);
-        situation.silent.retain(|id| !starting.contains(id) || crate::mutant!("heal-removes-newcomer"));
+        let starting = self.arrivals.starting(
+            configuration,
+            self.healer.clock.now(),
+            election_timeout * SILENT_TIMEOUTS,
+        );
+        situation.silent.retain(|id| !starting.contains(id));
         for (NodeId(id), Member { address, .. }) in situation.silent_without_name() {
             self.warnings.insert(format!(
                 "member {id} does not answer at {address}, and stays because it has no name; if it is gone for good, remove it by hand"
@@ -124,18 +151,6 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
             Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
         }
-    }
-
-    /// The members that have got their disks within `patience`, as far as this node has seen it.
-    fn starting(&mut self, configuration: &Configuration, patience: Duration) -> BTreeSet<NodeId> {
-        let now = self.healer.clock.now();
-        let disk = |(id, member): (&NodeId, &Member)| match self.disks.get(id) {
-            Some((known, until)) if *known == member.incarnation => (*id, (*known, *until)),
-            Some(_) => (*id, (member.incarnation, now + patience)),
-            None => (*id, (member.incarnation, now)),
-        };
-        self.disks = configuration.nodes.iter().map(disk).collect();
-        self.disks.iter().filter(|(_, (_, until))| now < *until).map(|(id, _)| *id).collect()
     }
 
     /// A member has caught up if it has the entries up to `committed`.
@@ -216,5 +231,25 @@ fn describe(change: &Change, configuration: &Configuration, naming: Naming) -> S
             format!("member {} ({}) is at {}", id.0, (naming.read)(&member.context), member.address)
         }
         other => format!("{other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_was_added_long_ago_gets_time_to_start_when_it_arrives() {
+        let mut arrivals = Arrivals::default();
+        let mut is_starting = |seconds, incarnation| {
+            let mut configuration = Configuration::of_voters([NodeId(1)]);
+            configuration.nodes.insert(NodeId(1), Member { incarnation, ..Member::default() });
+            let now = Monotonic(0) + Duration::from_secs(seconds);
+            arrivals.starting(&configuration, now, Duration::from_secs(2)).contains(&NodeId(1))
+        };
+        assert!(!is_starting(0, 0));
+        assert!(is_starting(60, 7));
+        assert!(is_starting(61, 7));
+        assert!(!is_starting(62, 7));
     }
 }
