@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use super::reader::KvReader;
 use super::sessions::SMALL_RESPONSE_BYTES;
 use super::space::{response_disk_bytes, tombstone_bytes};
-use crate::command::{Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation, Update};
+use crate::command::{Access, Caller, KeyRange, LeaseId, Operation, Txn, TxnOperation, Update};
 use crate::store::staged::Staged;
 use crate::store::store_bytes;
 use crate::store::versions::Bounds;
@@ -78,7 +78,13 @@ impl KvReader {
                 TxnOperation::DeleteRange(delete) => of_range(&delete.range),
                 _ => 0,
             }),
-            Operation::RevokeLease { lease } => self.bytes_to_revoke(*lease),
+            Operation::RevokeLease { lease } => {
+                let is_allowed = self
+                    .leases()
+                    .get(*lease)
+                    .is_some_and(|(_, keys)| rights.check_each(keys, Access::Write).is_ok());
+                if is_allowed { self.bytes_to_revoke(*lease) } else { 0 }
+            }
             _ => 0,
         }
     }

@@ -6,7 +6,8 @@ use raft::state_machine::StateMachine;
 
 use super::*;
 use crate::command::{
-    Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put, SessionId, SessionStamp,
+    AuthChange, Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put, SessionId,
+    SessionStamp,
 };
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
@@ -87,6 +88,26 @@ fn a_delete_takes_no_more_space_than_was_said_before() {
     assert!(taken <= promised && promised <= said && said < 2 * taken, "{taken}, {promised}, {said}");
     assert_eq!(member.reader.bytes_to_delete(&delete("0/"), &Caller::Anonymous), 0);
     assert_eq!(member.reader.bytes_to_revoke(LEASE), 0);
+}
+
+#[test]
+fn a_revocation_that_will_be_denied_needs_no_space() {
+    let mut member = Member::with_values_of(10);
+    for change in [
+        AuthChange::AddUser { name: "root".into(), password: None },
+        AuthChange::AddUser { name: "guest".into(), password: None },
+        AuthChange::GrantRole { user: "root".into(), role: "root".into() },
+        AuthChange::Enable { secret: vec![1; 32].into() },
+    ] {
+        member.operate(Operation::Auth(change));
+    }
+    let bytes_for = |name: &str| {
+        let caller = Caller::User { name: name.into(), since: member.reader.auth().revision() };
+        assert!(member.reader.auth().rights(&caller).is_ok());
+        member.reader.bytes_to_delete(&Operation::RevokeLease { lease: LEASE }, &caller)
+    };
+    assert!(bytes_for("root") > 0);
+    assert_eq!(bytes_for("guest"), 0);
 }
 
 #[test]
