@@ -71,6 +71,8 @@ impl StoreSteps<'_> {
         if let SecondFault::Compacted(node) | SecondFault::LostStore(node) = fault {
             self.set_cut_off(node, true);
         }
+        // The model reads each new value once, and must find it intact.
+        self.check_safety()?;
         for &node in &members {
             self.flip_value(node, &pairs[&key_of(node)]);
         }

@@ -55,6 +55,8 @@ impl StoreSteps<'_> {
         let everything =
             Range { revision: Some(reader.revision()), ..Range::of(KeyRange::Prefix("".into())) };
         let (expected, is_needed) = (reader.range(&everything).ok(), random.chance(NEEDED_PER_MILLE));
+        // The model reads each new value once, and must find it intact.
+        self.check_safety()?;
         self.damage_values(node, is_needed, &mut random);
         if reader.range(&everything).is_ok_and(|found| expected.is_some_and(|expected| found != expected)) {
             return Err(failure("a damaged value is not served", node, "returns another value than before"));

@@ -55,6 +55,8 @@ pub(super) struct RaceClients {
     errands: Vec<JoinHandle<Option<()>>>,
     pub(super) watches: Vec<RaceWatch>,
     pub(super) lockout: Lockout,
+    /// The bytes of damaged values that were in no file of the store yet, but in one that a job was preparing.
+    unnoticed_damage: Vec<Vec<u8>>,
 }
 
 impl StoreSteps<'_> {
@@ -200,7 +202,10 @@ impl StoreSteps<'_> {
         let committed = self.context.invariants.rules().committed;
         let is_current = || self.cluster.view(node).is_some_and(|view| view.applied().index >= committed);
         self.wait(&format!("n{node} catches up"), HEAL_NS_MAX, is_current).await?;
-        self.wait(&format!("n{node} repairs its values"), HEAL_NS_MAX, has_intact_values).await?;
+        let unnoticed = std::mem::take(&mut self.state.races.lock().unnoticed_damage);
+        let is_repaired =
+            || has_intact_values() && !unnoticed.iter().any(|value| self.has_value(node, value));
+        self.wait(&format!("n{node} repairs its values"), HEAL_NS_MAX, is_repaired).await?;
         // The snapshot may link a damaged file that the store has given up. The next one does not.
         self.answer(HEAL_NS_MAX, self.workload.write_through(node)).await;
         self.convergence(all).await?;
@@ -328,11 +333,15 @@ impl StoreSteps<'_> {
         let Some(value) = (if is_first && has_others { stored() } else { None }) else { return Ok(false) };
         // The model reads each new value once, and must find it intact.
         self.check_safety()?;
-        self.flip_value(node, &value);
+        let damaged = self.flip_value(node, &value);
         let Some(reader) = self.kv_reader(node) else { return Ok(false) };
         // It reports only what cannot be read at all.
         let _ = reader.verify_values();
         self.check_safety()?;
-        Ok(reader.value_stats().damaged_values > 0)
+        let is_noticed = reader.value_stats().damaged_values > 0;
+        if !is_noticed {
+            self.state.races.lock().unnoticed_damage.push(damaged);
+        }
+        Ok(is_noticed)
     }
 }

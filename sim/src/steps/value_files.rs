@@ -67,13 +67,16 @@ impl StoreSteps<'_> {
         !self.find_value(node, value).is_empty()
     }
 
-    /// Flips a bit of a value that is stored as it is.
-    pub(super) fn flip_value(&self, node: u8, value: &[u8]) {
+    /// Flips a bit of a value that is stored as it is. Returns what the value has become.
+    pub(super) fn flip_value(&self, node: u8, value: &[u8]) -> Vec<u8> {
+        let mut damaged = value.to_vec();
+        damaged[0] ^= 1;
         self.state.damaged_values.lock().insert(node);
         let (disk, _) = self.value_files(node);
         for (path, at) in self.find_value(node, value) {
-            self.cluster.note_damage(node, Mark::write(&disk, &path, at, vec![value[0] ^ 1]));
+            self.cluster.note_damage(node, Mark::write(&disk, &path, at, vec![damaged[0]]));
         }
+        damaged
     }
 
     /// Whether a node has a snapshot file, intact or not.
