@@ -25,17 +25,19 @@ const RACE: &str = "race: ";
 /// How many different warnings are selected.
 const WARNINGS_MAX: usize = 4;
 
+const OF_LEASES: &[&str] = &["leases/", "kv::server::tasks::lease", "kv::server::service::lease"];
+
 /// A word in the name of a rule or in its message, and the starts of the topics that belong to it.
 const FEATURES: [(&str, &[&str]); 5] = [
     ("full", &["raft::node::storage"]),
-    ("lease", &["leases/", "kv::server::tasks::lease", "kv::server::service::lease"]),
+    ("lease", OF_LEASES),
     ("read", &["reads/"]),
     ("timer", &["raft::machine"]),
     ("deadline", &["raft::machine::timers"]),
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 7] = [
+const NOTES: [(&str, &[&str]); 8] = [
     (
         "lease",
         &[
@@ -57,6 +59,7 @@ const NOTES: [(&str, &[&str]); 7] = [
         ],
     ),
     ("damaged", &["damaged on the disk", "unreadable"]),
+    ("moved", &[", and moves "]),
     ("stranded", &["reset during a transfer"]),
     ("hash", &["gets the previous release", "gets the current release"]),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
@@ -89,6 +92,9 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
             it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
         });
         events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
+        if failure.rule.contains("lease") {
+            events.extend(before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, OF_LEASES)));
+        }
         // After a failure, the step stops all its machines.
         let end_ns = timeline.records[violation].at_ns;
         let is_teardown = |it: &Record| it.at_ns == end_ns && it.text.ends_with(" loses power");

@@ -334,7 +334,7 @@ impl Simulation {
         Box::pin(self.moves(&healed)).await?;
         let read = self.workload.read_all(&healed);
         self.refuse_requests(&healed).await;
-        self.wait("all keys are read", HEAL_NS_MAX, || read.is_finished()).await?;
+        self.wait("the clients finish their last calls", HEAL_NS_MAX, || read.is_finished()).await?;
         self.stays_bounded(&healed).await?;
         self.phase("check");
         self.check_safety()?;

@@ -129,7 +129,10 @@ impl Simulation {
                 return Ok(());
             };
             if self.context.time.now_ns() >= end_ns {
-                let text = format!("n{node} does not learn the new address of n{mover}; {}", self.describe());
+                let text = format!(
+                    "the committed members on n{node} lack the new address of n{mover}; {}",
+                    self.describe()
+                );
                 return Err(Failure::new(RULE, text).at(Site::on(node)));
             }
             self.context.time.sleep(WATCH_NS).await;

@@ -89,7 +89,11 @@ impl Ledger {
         match until_ns.checked_sub(*ended_ns.get_or_insert(now_ns)) {
             Some(early_ns @ 1..) => Err(Failure::new(
                 LEASES,
-                format!("the lease of {key:?} has ended {} ms early", early_ns / 1_000_000),
+                format!(
+                    "the lease of {key:?} has ended {} ms early: its last grant or renewal promised it until {:.3} s",
+                    early_ns / 1_000_000,
+                    *until_ns as f64 / 1e9
+                ),
             )),
             _ => Ok(()),
         }

@@ -239,6 +239,7 @@ pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
             format!("a backup has the users {found} instead of {expected}")
         });
     }
+    errand.shared.state.lock().step = "a node that starts from a backup";
     let node = Box::pin(start(errand, disk)).await;
     let node = node
         .map_err(|error| errand.fail(RULE, &format!("a node does not start from a backup: {error}")))

@@ -192,7 +192,7 @@ impl EtcdClients {
             Box::pin(maintenance::alarm(&mut errand)).await;
         }
         if errand.random.chance(250) {
-            begin("a node that starts from a backup");
+            begin("a member that gives it a backup");
             Box::pin(backups::restore_and_start(&mut errand)).await;
         }
         begin("the revocation of leases");

@@ -55,18 +55,21 @@ impl Difference {
 
 /// A pair in a few words.
 pub fn show_pair(pair: Option<&KeyValue>) -> String {
+    const VALUE_BYTES_MAX: usize = 32;
     let Some(KeyValue { key, value, create_revision, mod_revision, version, lease }) = pair else {
         return "nothing".to_owned();
     };
-    let (key, value) = (key.escape_ascii(), String::from_utf8_lossy(value));
+    let key = key.escape_ascii();
     if *version == 0 {
         return format!("the deletion of {key} at revision {mod_revision}");
     }
     let lease = lease.map(|lease| format!(", lease {lease}")).unwrap_or_default();
     // What fills a value says nothing about its writer.
-    let value = &value[value.rfind('v').unwrap_or(0)..];
+    let value = &value[value.iter().rposition(|byte| *byte == b'v').unwrap_or(0)..];
+    let more = if value.len() > VALUE_BYTES_MAX { "…" } else { "" };
+    let value = value[..value.len().min(VALUE_BYTES_MAX)].escape_ascii();
     format!(
-        "{key} = {value:?} of revision {mod_revision} (version {version}, created at {create_revision}{lease})"
+        "{key} = \"{value}{more}\" of revision {mod_revision} (version {version}, created at {create_revision}{lease})"
     )
 }
 
@@ -74,10 +77,20 @@ pub fn show_pair(pair: Option<&KeyValue>) -> String {
 pub fn same(found: &[KeyValue], expected: &[KeyValue]) -> Result<(), Difference> {
     let mut both = (0..found.len().max(expected.len())).map(|at| (found.get(at), expected.get(at)));
     let Some((found, expected)) = both.find(|(found, expected)| found != expected) else { return Ok(()) };
-    Err(Difference {
-        text: format!("it has {} instead of {}", show_pair(found), show_pair(expected)),
-        version: expected.or(found).map(|pair| (pair.mod_revision, pair.key.clone())),
-    })
+    let text = match found.zip(expected) {
+        Some((found, expected))
+            if found.key == expected.key && found.mod_revision == expected.mod_revision =>
+        {
+            let key = found.key.escape_ascii();
+            format!(
+                "{key} of revision {} has {}",
+                found.mod_revision,
+                crate::explain::difference(found, expected)
+            )
+        }
+        _ => format!("it has {} instead of {}", show_pair(found), show_pair(expected)),
+    };
+    Err(Difference { text, version: expected.or(found).map(|pair| (pair.mod_revision, pair.key.clone())) })
 }
 
 impl Replay {

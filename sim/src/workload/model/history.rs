@@ -69,11 +69,20 @@ pub(super) struct History {
     open: BTreeMap<u32, Begun>,
     /// The entries that belong to answered calls.
     claimed: BTreeSet<usize>,
+    /// The calls whose outcome is known, each with its error. Only a report reads them.
+    answered: Vec<(Begun, Option<Error>)>,
 }
 
 impl History {
     pub(super) const fn new(replay: Replay, token_ttl: TokenTtl) -> Self {
-        Self { replay, tokens: Vec::new(), token_ttl, open: BTreeMap::new(), claimed: BTreeSet::new() }
+        Self {
+            replay,
+            tokens: Vec::new(),
+            token_ttl,
+            open: BTreeMap::new(),
+            claimed: BTreeSet::new(),
+            answered: Vec::new(),
+        }
     }
 
     pub(super) fn begin(&mut self, begun: Begun) {
@@ -88,6 +97,7 @@ impl History {
             return Ok(());
         }
         self.open.remove(&call.number);
+        self.answered.push((begun.clone(), answer.as_ref().err().cloned()));
         let claim = match answer {
             Err(error) if *error == Error::NOT_DONE => None,
             answer => Check::new(self, begun, self.replay.end()).explain(answer)?,
@@ -118,16 +128,28 @@ impl History {
             if !matches!(request, Request::Revoke { .. })
                 && !self.assign(index, &mut owners, &mut BTreeSet::new())
             {
-                let text = format!(
-                    "entry {index} of {caller:?} belongs to no request, or to one that was refused, lacked the right or was \
-                     done before: {}",
-                    show(request)
-                );
+                let text =
+                    format!("entry {index} of {caller:?} {}: {}", self.origin_of(index), show(request));
                 let site = Site::everywhere().revision(point.state.revision as u64).key(key);
                 return Err(Failure::new("each change has its own request", text).at(site));
             }
         }
         Ok(())
+    }
+
+    /// Says which call may have made an entry that should not exist.
+    fn origin_of(&self, index: usize) -> String {
+        let makes =
+            |begun: &Begun| begun.committed < index && Check::new(self, begun, index).makes_last_entry();
+        let name = |begun: &Begun| format!("call #{} at n{}", begun.call.number, begun.call.node);
+        match self.answered.iter().rfind(|(begun, _)| makes(begun)) {
+            Some((begun, Some(error))) => format!("carries out {}, whose answer was {error:?}", name(begun)),
+            Some((begun, None)) => format!("carries out {} a second time", name(begun)),
+            None => match self.open.values().find(|begun| makes(begun)) {
+                Some(begun) => format!("carries out the unanswered {} a second time", name(begun)),
+                None => "belongs to no call that had the right".to_owned(),
+            },
+        }
     }
 
     /// Finds an open call for an entry, and if necessary others for earlier entries (Kuhn's algorithm for matchings).
