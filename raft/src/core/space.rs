@@ -45,12 +45,12 @@ impl Raft {
         self.shared.is_unmeasured
     }
 
-    /// The number and the size of the entries after `index` that are in memory.
+    /// The number and the size of the entries in memory after `after`, up to and including `through`.
     #[cfg(feature = "node")]
-    pub(crate) fn in_memory_after(&self, index: super::Index) -> (u64, u64) {
-        let last = self.last_log_id().index;
-        let after = index.max(self.shared.log.released()).min(last);
-        (last.0 - after.0, self.shared.log.bytes_between(after, last))
+    pub(crate) fn in_memory(&self, after: super::Index, through: super::Index) -> (u64, u64) {
+        let through = through.min(self.last_log_id().index);
+        let after = after.max(self.shared.log.released()).min(through);
+        (through.0 - after.0, self.shared.log.bytes_between(after, through))
     }
 
     /// Whether the leader must be told not to promote this node yet. It promotes only `joining` learners by itself.

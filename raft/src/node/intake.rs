@@ -9,7 +9,7 @@ impl<S: StateMachine> EventLoop<S> {
     /// sends them again.
     pub(super) fn on_message(&mut self, mut message: Message) {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body {
-            self.voter_space.leader_committed(*commit);
+            self.voter_space.leader_committed(message.term, *commit);
             if !entries.is_empty() {
                 entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
                 if entries.is_empty() {
@@ -26,27 +26,34 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Runs after each message, because the next one may be the heartbeat whose answer gets a learner promoted.
     pub(super) fn update_unmeasured(&mut self) {
-        let applied = self.storage.applied().index;
-        let fitting_bytes = self.storage.fitting_entry_bytes();
-        // A leader's write window already bounds what it has not measured.
-        let (is_unmeasured, is_measurement_due) =
-            if self.options.space.low_bytes == 0 || self.raft.role() == RoleName::Leader {
-                (false, false)
-            } else if self.raft.configuration().is_voter(self.options.core.id) {
-                let may_not_fit = self.voter_space.backlog_bytes(&self.raft) > fitting_bytes
-                    && !crate::mutant!("backlog-is-spare");
-                (may_not_fit, self.voter_space.is_measurement_due(applied))
-            } else {
-                // A promotion is not taken back, so a learner keeps a margin.
-                let is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
-                (is_unmeasured, self.learner_space.is_measurement_due(applied))
-            };
-        if is_unmeasured && is_measurement_due {
-            self.storage.measure_soon();
-        }
+        let is_unmeasured = self.options.space.low_bytes > 0 && self.await_measurement();
         if is_unmeasured != self.raft.is_unmeasured() {
             self.raft.set_unmeasured(is_unmeasured);
             self.disk.publish_space(&self.raft);
         }
+    }
+
+    /// Returns whether this node waits for a measurement, and asks for that when it is due.
+    fn await_measurement(&mut self) -> bool {
+        // A leader's write window already bounds what it has not measured.
+        if self.raft.role() == RoleName::Leader {
+            return false;
+        }
+        let applied = self.storage.applied().index;
+        let fitting_bytes = self.storage.fitting_entry_bytes();
+        let is_unmeasured;
+        let is_due;
+        if self.raft.configuration().is_voter(self.options.core.id) {
+            is_unmeasured = self.voter_space.update(&self.raft, applied, fitting_bytes);
+            is_due = self.voter_space.is_measurement_due(applied);
+        } else {
+            // A promotion is not taken back, so a learner keeps a margin.
+            is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
+            is_due = self.learner_space.is_measurement_due(applied);
+        }
+        if is_unmeasured && is_due {
+            self.storage.measure_soon();
+        }
+        is_unmeasured
     }
 }

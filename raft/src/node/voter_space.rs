@@ -1,30 +1,37 @@
 //! Tells whether a voter's last measurement of its disk still says anything.
 //!
-//! A voter that returns after a pause has the free space that it had before. Its *backlog*, the entries that no measurement has seen,
-//! may be about to fill that disk. If it counted as a spare meanwhile, a rolling restart would stop the next member, and with it all
-//! writes. So a voter is *unmeasured* while its backlog might not fit. On a large disk, that never happens.
+//! A voter that returns after a pause has the free space that it had before. Its *backlog*, the committed entries that it has yet to
+//! apply, may be about to fill that disk. If it counted as a spare meanwhile, a rolling restart would stop the next member, and with it
+//! all writes. So if its backlog might not fit, a voter is *unmeasured* until it has applied that backlog, and has then measured its disk.
 
-use crate::core::{Index, Raft};
+use crate::core::{Index, Raft, Term};
 
 /// Until an entry has arrived, each missing one is taken to be this large.
 const UNKNOWN_ENTRY_BYTES: u64 = 1 << 20;
 
 pub(super) struct VoterSpace {
-    /// The highest commit index that a leader has sent.
-    leader_commit: Index,
+    /// The term and the commit index of the last append. The core's own commit index ends with its log.
+    leader_commit: (Term, Index),
     /// The mean size of the entries that came last. It stands for those that are not in memory.
     entry_bytes: u64,
+    /// The entry that a measurement must include.
+    needed: Index,
     /// The last entry that was applied before the newest finished measurement.
     measured: Index,
 }
 
 impl VoterSpace {
     pub(super) const fn new() -> Self {
-        Self { leader_commit: Index::ZERO, entry_bytes: UNKNOWN_ENTRY_BYTES, measured: Index::ZERO }
+        Self {
+            leader_commit: (Term(0), Index::ZERO),
+            entry_bytes: UNKNOWN_ENTRY_BYTES,
+            needed: Index::ZERO,
+            measured: Index::ZERO,
+        }
     }
 
-    pub(super) fn leader_committed(&mut self, commit: Index) {
-        self.leader_commit = self.leader_commit.max(commit);
+    pub(super) const fn leader_committed(&mut self, term: Term, commit: Index) {
+        self.leader_commit = (term, commit);
     }
 
     pub(super) fn received(&mut self, entries: usize, bytes: u64) {
@@ -35,16 +42,23 @@ impl VoterSpace {
         self.measured = through;
     }
 
-    /// An estimate of the backlog's size.
-    pub(super) fn backlog_bytes(&self, raft: &Raft) -> u64 {
-        let (known_entries, known_bytes) = raft.in_memory_after(self.measured);
-        let end = self.leader_commit.max(raft.last_log_id().index);
-        let other_entries = end.0.saturating_sub(self.measured.0 + known_entries);
-        known_bytes.saturating_add(other_entries.saturating_mul(self.entry_bytes))
+    /// Returns whether the voter is unmeasured. By its last measurement, entries of `fitting_bytes` fit.
+    pub(super) fn update(&mut self, raft: &Raft, applied: Index, fitting_bytes: u64) -> bool {
+        let commit = match self.leader_commit {
+            (term, commit) if term == raft.hard_state().term => commit.max(raft.commit()),
+            _ => raft.commit(),
+        };
+        let (known_entries, known_bytes) = raft.in_memory(applied, commit);
+        let other_entries = commit.0.saturating_sub(applied.0 + known_entries);
+        let backlog_bytes = known_bytes.saturating_add(other_entries.saturating_mul(self.entry_bytes));
+        if backlog_bytes > fitting_bytes && !crate::mutant!("backlog-is-spare") {
+            self.needed = commit;
+        }
+        self.measured < self.needed
     }
 
-    /// Whether a measurement would now shorten the backlog.
+    /// Whether a measurement would now end the wait.
     pub(super) fn is_measurement_due(&self, applied: Index) -> bool {
-        self.measured < applied
+        self.measured < self.needed && self.needed <= applied
     }
 }

@@ -165,7 +165,7 @@ impl StoreSteps<'_> {
         self.write_long_keys(leader).await?;
         self.cluster.machine(node).delay_measurements(NOTICE_TIMEOUTS * scenario.raft.election_timeout_ns());
         self.cluster.machine(node).resume();
-        self.watch_timeouts(1).await?;
+        self.watch_timeouts(NOTICE_TIMEOUTS / 2).await?;
         self.cluster.machine(node).delay_measurements(0);
         Ok(())
     }

@@ -43,7 +43,7 @@ pub enum Obstacle {
     /// Its state machine loads a snapshot, waits for one, or is far behind its log.
     StateBehind,
     /// It is a learner that has not yet applied what it has received, and then measured its disk. Or it is a voter
-    /// that has yet to apply more than surely fits on its disk.
+    /// that has not yet done so with a backlog that might not fit.
     Unmeasured,
     /// Its state machine has been applying one entry for an election timeout.
     ApplyStalled,
