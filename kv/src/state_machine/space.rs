@@ -9,7 +9,7 @@
 //!
 //! The *cleanup reserve* covers all three, whichever keys are deleted. After a delete, it keeps the room for steps 2 and 3 until
 //! the copy is done. Old values are not part of it, because the compaction drops them. Large values are freed file by file, so the
-//! reserve has room to rewrite the largest value file.
+//! reserve has room to rewrite the largest value file. It also has room for a snapshot's links to all value files.
 //!
 //! Sessions keep responses, such as the old values of a delete. A large response is written with each checkpoint of its session,
 //! with each snapshot and with each copy, so the reserve has room for that too.

@@ -170,6 +170,7 @@ impl Raft {
             shared.configurations.compacted(through);
             shared.machine = MachineState::NeedsSnapshot;
             shared.is_discarded = true;
+            // The next state must not be older than the one that clients have seen here.
             shared.applying = committed;
             shared.forget_committed();
         });

@@ -2,7 +2,7 @@
 //!
 //! The member with the smallest disk fills up first, while a quorum goes on. When the data is deleted later, that member has no room
 //! for the entries that say so, nor for a snapshot beside its own state. Waiting does not end that. So it removes its store, its
-//! snapshot and its committed log, and continues like a member that has lost its store. It keeps its identity, its vote and the
+//! snapshot and the confirmed part of its log, and continues like a member that has lost its store. It keeps its identity, its vote and the
 //! end of its log, so it forgets no promise.
 //!
 //! It does that only if all of this holds:
@@ -11,7 +11,7 @@
 //! 2. A majority of the voters, without it, have just said that they hold an intact state with all entries that it had committed
 //!    a moment before it asked. While clients write, it has later ones too. Its log keeps those that the voters have not confirmed.
 //!    Each has lately read its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last copy.
-//!    That snapshot has what the member had committed at its first question. Values of the seconds since were just written, and are not read.
+//!    That snapshot has what the member had committed shortly before its first question. Values of the seconds since were just written, and are not read.
 //! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
@@ -57,7 +57,7 @@ pub(crate) struct IntactState {
 pub(super) struct FullMember {
     pub(super) id: NodeId,
     /// The voters must have applied this entry.
-    pub(super) commit: Index,
+    pub(super) applied_min: Index,
     /// What a discard would free.
     pub(super) own_bytes: u64,
     pub(super) free_bytes: u64,
@@ -74,8 +74,9 @@ impl FullMember {
         states: &BTreeMap<NodeId, IntactState>,
     ) -> Option<Confirmation> {
         let mut confirming = states.clone();
-        confirming
-            .retain(|id, state| *id != self.id && state.applied >= self.commit && self.is_relieved_by(state));
+        confirming.retain(|id, state| {
+            *id != self.id && state.applied >= self.applied_min && self.is_relieved_by(state)
+        });
         let copy_bytes = confirming.values().map(|state| state.copy_bytes).max()?;
         let through = confirming.values().map(|state| state.applied).min()?;
         let is_majority =
@@ -116,9 +117,10 @@ pub(super) struct DiscardTimer {
     ticks: u32,
     /// With the tick at which it expires.
     confirmation: Option<(Confirmation, u32)>,
-    /// The commit index [`APPLY_TICKS`] before the last question. While clients write, no answer reaches the current one.
+    /// The commit index a moment before the last question. While clients write, no answer reaches the current one.
+    /// Each snapshot restarts this timer, so no snapshot has taken later entries out of the log.
     pub(super) earlier_commit: Option<Index>,
-    /// The entry that the voters' verified snapshots must have: the commit index when the member first asked for that. It does not
+    /// The entry that the voters' verified snapshots must have: `earlier_commit` when the member first asked for that. It does not
     /// follow later commits, or a long verification would never count.
     pub(super) must_be_verified: Option<Index>,
 }
@@ -152,8 +154,9 @@ impl DiscardTimer {
 
     /// A snapshot is being written, so this tick is not counted. A confirmation would then not expire in time. So it is dropped, and
     /// the voters are asked again at the next tick that counts.
-    pub(super) fn pause(&mut self) {
-        if self.confirmation.take().is_some() {
+    pub(super) fn pause(&mut self, commit: Index) {
+        if let Some((confirmation, _)) = self.confirmation.take() {
+            self.earlier_commit = Some(commit.min(confirmation.through));
             self.ticks = self.ticks.next_multiple_of(PATIENCE_TICKS) - 1;
         }
     }
@@ -203,7 +206,7 @@ mod tests {
 
     const MEMBER: FullMember = FullMember {
         id: NodeId(1),
-        commit: Index(10),
+        applied_min: Index(10),
         own_bytes: 800,
         free_bytes: 20,
         low_bytes: 100,
@@ -256,7 +259,7 @@ mod tests {
         }
         let behind_by = |entries| IntactState { applied: Index(commit.0 - entries), ..SMALL };
         let states = BTreeMap::from([(NodeId(2), behind_by(1)), (NodeId(3), behind_by(3))]);
-        let member = FullMember { commit: timer.earlier_commit.unwrap(), ..MEMBER };
+        let member = FullMember { applied_min: timer.earlier_commit.unwrap(), ..MEMBER };
         let confirmation = member.confirmation(&Configuration::of_voters((1..=3).map(NodeId)), &states);
         assert_eq!(confirmation.unwrap().through, Index(commit.0 - 3));
     }
@@ -265,7 +268,7 @@ mod tests {
     fn a_confirmation_that_meets_a_snapshot_is_asked_for_again() {
         let mut timer = DiscardTimer { ticks: PATIENCE_TICKS + 3, ..DiscardTimer::default() };
         timer.confirm(Confirmation { through: Index(7), copy_bytes: 1 });
-        timer.pause();
+        timer.pause(Index(10));
         assert_eq!(timer.tick(Index(10), false), Due::AskVoters);
     }
 

@@ -227,7 +227,7 @@ impl<S: StateMachine> Storage<S> {
             if crate::mutant!("discard-awaits-snapshot") {
                 self.discard_timer.restart();
             }
-            self.discard_timer.pause();
+            self.discard_timer.pause(commit);
             return Due::Nothing;
         }
         self.discard_timer.tick(commit, self.checkpoints.is_writing() || !self.checkpoints.is_idle())
@@ -252,7 +252,7 @@ impl<S: StateMachine> Storage<S> {
         // A discard is repeated only if the store has stayed, for lack of space. Otherwise it would free nothing more.
         let is_store_gone = self.next_state.is_some() && discardable_bytes == 0;
         let needs_snapshot = self.is_snapshot_refused() && !is_store_gone;
-        let member = FullMember { id, commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
+        let member = FullMember { id, applied_min: commit, own_bytes, free_bytes, low_bytes, needs_snapshot };
         let through = self.discard_timer.must_be_verified.take().unwrap_or(commit.max(Index(1)));
         let mut verified = states.clone();
         verified.retain(|_, state| state.verified >= through || crate::mutant!("discard-unverified"));
