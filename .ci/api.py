@@ -18,6 +18,20 @@ UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone
 # Crates whose items were released in another crate, which re-exports them.
 SPLIT_FROM = {"kv_client": "kv", "etcd_proto": "etcd", "sim_engine": "raftkv_sim"}
 
+# Types that were released under another name, which is re-exported.
+RELEASED_AS = {
+    "raft::Bootstrap": "raft::Founding",
+    "raft::HaltMarker": "raft::Hold",
+    "raft::LocalState": "raft::Own",
+    "raft::MemberState": "raft::Standing",
+    "raft::Preflight": "raft::Contest",
+    "raft::ProbeResponder": "raft::Presence",
+    "raft::ProbedPeer": "raft::Sight",
+    "raft::Prober": "raft::Inquirer",
+    "raft::RecoveryClaim": "raft::Claim",
+    "raft::StartOptions": "raft::Wishes",
+}
+
 
 def origin(crate):
     return SPLIT_FROM.get(crate, crate)
@@ -46,6 +60,7 @@ class Api:
         if "id" in value and "path" in value:
             defined = self.crate["paths"].get(str(value["id"]))
             name = f"{origin(defined['path'][0])}::{defined['path'][-1]}" if defined else value["path"].split("::")[-1]
+            name = RELEASED_AS.get(name, name)
             return [name, self.plain(value["args"])] if value["args"] else name
         if "is_c_variadic" in value:
             value = {**value, "inputs": [type for _, type in value["inputs"]]}
