@@ -33,8 +33,8 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
-mod inquiry;
-mod presence;
+mod prober;
+mod responder;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -59,8 +59,11 @@ use crate::transport::handshake::{AcceptedNodes, Answer, Hello, Purpose, Refusal
 use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::{Backoff, Tasks, run_on};
 
-pub use inquiry::{Inquirer, NO_ID, Recognition};
-pub use presence::Presence;
+pub use prober::{NO_ID, Prober, Recognition};
+pub use responder::ProbeResponder;
+
+/// The names in release 0.3.0.
+pub use {prober::Prober as Inquirer, responder::ProbeResponder as Presence};
 
 /// The longest wait between two rounds of questions. A cluster forms within two such waits after its last member has
 /// started.

@@ -32,7 +32,6 @@ use serde::{Deserialize, Serialize};
 use crate::core::{Configuration, Member, NodeId, SplitMix64};
 use crate::datadir;
 use crate::disk::{Disk, OpenMode, is_damage, read_despite_damage};
-use crate::healing::old_folders::has_set_aside_files;
 use crate::history::{HISTORY_COPY_FILE, HISTORY_FILE};
 use crate::snapshot::Origin;
 use crate::wal::{self, WalIdentity};
@@ -276,7 +275,7 @@ fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Identi
             Err(error @ IdentityError::Io { .. }) => return Err(error),
             _ => {
                 let file = dir.join(name);
-                tracing::error!(file = %file.display(), "replacing a damaged or missing identity file; check the disk");
+                tracing::error!(file = %file.display(), "replacing a damaged, missing or outdated identity file; check the disk");
             }
         }
         match write(disk, dir, name, identity) {
@@ -427,7 +426,9 @@ fn first_witness(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, Id
         };
     }
     // An earlier release that sets a member's files aside leaves those behind that it does not know.
-    if found.is_some() && has_set_aside_files(disk, dir).map_err(io)? && !crate::mutant!("leftover-a-witness")
+    if found.is_some()
+        && datadir::has_quarantine(disk, dir).map_err(io)?
+        && !crate::mutant!("leftover-a-witness")
     {
         return Ok(None);
     }

@@ -160,6 +160,9 @@ pub mod snapshot;
 pub mod state_machine;
 #[cfg(feature = "node")]
 mod steps;
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod supervisor;
 #[doc(hidden)]
 pub mod text;
 #[cfg(feature = "node")]

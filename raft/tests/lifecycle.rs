@@ -6,8 +6,11 @@
 use std::sync::Arc;
 
 use raft::core::{LogId, NodeId};
-use raft::lifecycle::{Claim, Founding, LifeCycle, Own, Parent, Phase, Sight, Standing, Step, View, Wishes};
 use raft::lineage::successor;
+use raft::supervisor::decide::{
+    Bootstrap, LifeCycle, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions,
+    Step, View,
+};
 use stateright::{Checker, Model, Property};
 
 const NODES: [usize; 3] = [0, 1, 2];
@@ -121,15 +124,15 @@ impl World {
         self.nodes[node].process.as_ref().is_some_and(|process| process.has_seen_cluster)
     }
 
-    fn sight(&self, node: usize, of: usize) -> Option<Sight> {
+    fn sight(&self, node: usize, of: usize) -> Option<ProbedPeer> {
         let (mode, own) = (self.mode(of)?, self.nodes[node].disk.as_ref());
         let Some(disk) = &self.nodes[of].disk else {
-            let mut sight = Sight::new(of.to_string(), id(of), None);
+            let mut sight = ProbedPeer::new(of.to_string(), id(of), None);
             sight.has_seen_cluster = self.is_witness(of);
             return Some(sight);
         };
         let cluster = &self.clusters[disk.cluster];
-        let mut sight = Sight::new(of.to_string(), id(of), Some(cluster.id));
+        let mut sight = ProbedPeer::new(of.to_string(), id(of), Some(cluster.id));
         sight.has_listed_name = true;
         sight.has_leader = mode == Mode::Running && self.has_leader(disk.cluster);
         sight.parent = cluster.parent.map(|(cluster, writes)| Parent { cluster, kept: last(writes) });
@@ -142,19 +145,19 @@ impl World {
         matches!(mode, Mode::Running | Mode::Recovering).then_some(sight)
     }
 
-    fn own(&self, node: usize, mode: Mode) -> Own {
+    fn own(&self, node: usize, mode: Mode) -> LocalState {
         let Some(disk) = &self.nodes[node].disk else {
-            return if self.nodes[node].has_backup { Own::Backup } else { Own::Empty };
+            return if self.nodes[node].has_backup { LocalState::Backup } else { LocalState::Empty };
         };
         let cluster = &self.clusters[disk.cluster];
         if mode == Mode::Recovering {
-            let mut claim = Claim::default();
+            let mut claim = RecoveryClaim::default();
             (claim.cluster, claim.last, claim.survivors) = (cluster.id, last(disk.writes), [id(node)].into());
             claim.voters[0] =
                 NODES.into_iter().filter(|it| cluster.members & (1 << it) != 0).map(id).collect();
-            return Own::Recovering(claim);
+            return LocalState::Recovering(claim);
         }
-        let mut standing = Standing::default();
+        let mut standing = MemberState::default();
         (standing.cluster, standing.parent) = (cluster.id, cluster.parent.map(|(parent, _)| parent));
         (standing.has_founded_alone, standing.has_run) = (cluster.is_founded_alone, disk.has_run);
         standing.voters = cluster.members.count_ones() as usize;
@@ -164,7 +167,7 @@ impl World {
             Mode::Left => Phase::Left { is_removed: false },
             _ => Phase::Starting,
         };
-        Own::Member(standing)
+        LocalState::Member(standing)
     }
 
     fn view(&self, node: usize, mode: Mode) -> View {
@@ -179,10 +182,10 @@ impl World {
     }
 
     fn boot(&mut self, node: usize, mode: Mode) {
-        let mut wishes = Wishes::new(node.to_string());
+        let mut wishes = StartOptions::new(node.to_string());
         wishes.quiet_rounds = 1;
         if let Some(restorer) = self.restorer {
-            wishes.founding = if node == restorer { Founding::Restore } else { Founding::Never };
+            wishes.founding = if node == restorer { Bootstrap::Restore } else { Bootstrap::Never };
         }
         self.nodes[node].process =
             Some(Process { life_cycle: LifeCycle::new(wishes).into(), mode, has_seen_cluster: false });
@@ -237,7 +240,7 @@ impl World {
             }
             Step::Refuse { is_shared: true, .. } => self.boot(node, Mode::Starting),
             Step::Stay | Step::Exit | Step::Refuse { .. } => self.nodes[node].process = None,
-            _ if view.own == Own::Empty => self.set_mode(node, Mode::Starting),
+            _ if view.own == LocalState::Empty => self.set_mode(node, Mode::Starting),
             _ => {}
         }
         Some(())

@@ -5,7 +5,9 @@
 //! - [`replace`] changes a small file so that a crash leaves either the old or the new one.
 //! - [`remove`] is the only code that removes files. Its caller says what has their data now.
 
+mod halt_marker;
 mod names;
+mod quarantine;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +16,10 @@ use std::path::Path;
 
 pub use crate::disk::remove;
 use crate::disk::{Disk, OpenMode};
+pub use halt_marker::HaltMarker;
 pub use names::*;
+pub(crate) use quarantine::has_quarantine;
+pub use quarantine::is_quarantine;
 use remove::Replacement;
 
 /// Gives these files in `dir` the same new content, one after the other. Each change is atomic and durable. `staged` is the name

@@ -12,8 +12,8 @@ use super::options::Options;
 use crate::address::overlap;
 use crate::clock::BoxFuture;
 use crate::core::{Change, Configuration, Index, Member, NodeId};
-use crate::healing::{Leader, ListError, ReadMemberList};
-use crate::lifecycle::{Founding, List, Naming};
+use crate::supervisor::decide::{Bootstrap, List, Naming};
+use crate::supervisor::{Leader, ListError, ReadMemberList};
 
 /// Begins the context of a member that has a name. A program may have put other bytes there.
 const NAME_PREFIX: &[u8] = b"name=";
@@ -66,7 +66,7 @@ pub struct Healing {
     pub options: Options,
     pub(super) name: String,
     pub(super) list: ReadMemberList,
-    pub(super) founding: Founding,
+    pub(super) founding: Bootstrap,
     pub(super) cluster: Option<u128>,
     pub(super) backup: Option<PathBuf>,
     /// What is wrong with the arguments of [`new`](Self::new).
@@ -89,7 +89,7 @@ impl Healing {
         let list = checked(members);
         let unlisted = id.is_none().then(|| ListError::Unlisted(name.clone()));
         let mistake = list.clone().err().or(unlisted);
-        let (founding, list) = (Founding::WithAll, Arc::new(move || list.clone()));
+        let (founding, list) = (Bootstrap::WithAll, Arc::new(move || list.clone()));
         Self { options, name, list, founding, cluster: None, backup: None, mistake }
     }
 
@@ -107,7 +107,7 @@ impl Healing {
     /// [restored](super::Node::restore) backup.
     #[must_use]
     pub fn joining(self) -> Self {
-        Self { founding: Founding::Never, ..self }
+        Self { founding: Bootstrap::Never, ..self }
     }
 
     /// The member belongs only to the cluster with this [id](crate::node::RaftHandle::cluster), or to one that was recovered from it.
@@ -121,7 +121,7 @@ impl Healing {
     /// [Indexes](super::Context::index) jump as after a recovery. Calls wait until a second listed member votes.
     #[must_use]
     pub fn restoring(self, backup: impl Into<PathBuf>) -> Self {
-        Self { founding: Founding::Restore, backup: Some(backup.into()), ..self }
+        Self { founding: Bootstrap::Restore, backup: Some(backup.into()), ..self }
     }
 }
 

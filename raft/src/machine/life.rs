@@ -21,12 +21,12 @@ use super::versions::Versions;
 use super::{backup, switch, timers};
 use crate::blocking::run_on;
 use crate::core::SplitMix64;
-use crate::healing::{Guard, Healer, HealingError};
 use crate::identity;
 use crate::internal::start_when_space_allows;
 use crate::node::{Environment, NodeOptions, StartError, StopReason};
 use crate::recovery;
 use crate::state_machine::StateMachineError;
+use crate::supervisor::{Guard, Healer, HealingError};
 
 /// How many requests of other members may wait for this node's task.
 const REQUESTS_MAX: usize = 1024;

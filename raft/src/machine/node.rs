@@ -18,9 +18,9 @@ use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
 use crate::core::{LogId, NodeId, Reason, RequestError};
-use crate::healing::HealingError;
 use crate::node::{Environment, RaftHandle, StartError, StopReason};
 use crate::recovery::RecoveryError;
+use crate::supervisor::HealingError;
 use crate::why::Report;
 
 /// A running member. Clones refer to the same one. It runs until [`shutdown`](Self::shutdown), even if all clones are

@@ -24,8 +24,8 @@ use super::{backup, switch};
 use crate::blocking::run_on;
 use crate::clock::{BoxFuture, sleep, timeout};
 use crate::core::{LogId, Reason, RequestError};
-use crate::healing::{HealingError, role_obstacle};
 use crate::node::{Environment, RaftHandle, StopReason};
+use crate::supervisor::{HealingError, role_obstacle};
 use crate::why::{Report, with_names};
 
 /// A running member. Clones refer to the same one.

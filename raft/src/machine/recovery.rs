@@ -18,14 +18,13 @@ use crate::blocking::{Worker, run_on};
 use crate::clock::{SharedClock, sleep};
 use crate::core::{Entry, Index, LogId, Payload, SplitMix64};
 use crate::disk::SharedDisk;
-use crate::formation::{Inquirer, Presence};
+use crate::formation::{ProbeResponder, Prober};
 use crate::node::Environment;
 use crate::recovery::plan::loses_log_end;
-use crate::recovery::{
-    self, Base, Contest, Plan, Prepared, Progress, Recoverable, RecoveryError, Source, Survivor,
-};
+use crate::recovery::{self, Base, Plan, Prepared, Progress, Recoverable, RecoveryError, Source, Survivor};
 use crate::snapshot::open_backup;
 use crate::state_machine::{Applied, StateMachine};
+use crate::supervisor::Preflight;
 
 /// The time between two log lines of a long recovery.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,8 +75,8 @@ pub struct RawRecovery {
     kept: Kept,
     shown: Plan,
     accepts_loss: bool,
-    presence: Presence,
-    inquirer: Inquirer,
+    responder: ProbeResponder,
+    prober: Prober,
     addresses: Vec<String>,
     clock: SharedClock,
     worker: Arc<dyn Worker>,
@@ -104,10 +103,10 @@ impl RawRecovery {
             recovery::identity_of(&own).and_then(|(identity, _)| recovery::lock(&own).map(|_| identity))
         };
         let identity = run_on(&*worker, identify).await.ok_or(RecoveryError::Panicked)??;
-        let inquirer = Inquirer::new(Arc::clone(&clock), net, options.peer.clone());
-        let presence = Presence::begin(&inquirer, &options.listen, identity, Bytes::new()).await;
-        let presence =
-            presence.map_err(|source| RecoveryError::Listen { address: options.listen.clone(), source })?;
+        let prober = Prober::new(Arc::clone(&clock), net, options.peer.clone());
+        let responder = ProbeResponder::begin(&prober, &options.listen, identity, Bytes::new()).await;
+        let responder =
+            responder.map_err(|source| RecoveryError::Listen { address: options.listen.clone(), source })?;
         let (timer, mut next) = (Arc::clone(&clock), clock.now() + PROGRESS_INTERVAL);
         let mut progress = move |step: std::fmt::Arguments<'_>| {
             if timer.now() >= next {
@@ -118,7 +117,7 @@ impl RawRecovery {
         let kept = run_on(&*worker, move || Kept::of(&dirs, &mut progress))
             .await
             .ok_or(RecoveryError::Panicked)??;
-        presence.claim(kept.plan().last);
+        responder.claim(kept.plan().last);
         let others = options.members.iter().filter(|(id, _)| **id != options.core.id);
         let addresses = others.map(|(_, member)| member.address.clone()).collect();
         // The caller may have set the same seed before.
@@ -127,8 +126,8 @@ impl RawRecovery {
             shown: kept.visible_plan(),
             kept,
             accepts_loss: false,
-            presence,
-            inquirer,
+            responder,
+            prober,
             addresses,
             clock,
             worker,
@@ -141,7 +140,7 @@ impl RawRecovery {
     /// # Errors
     /// As there.
     pub async fn apply(self, unix_ms: impl FnOnce() -> u64 + Send + 'static) -> Result<u128, RecoveryError> {
-        let Self { kept, shown, accepts_loss, presence, inquirer, addresses, clock, worker, seed } = self;
+        let Self { kept, shown, accepts_loss, responder, prober, addresses, clock, worker, seed } = self;
         let apply = async {
             let Plan { cluster, survivors, last, configuration, skipped, .. } = kept.plan();
             if (!skipped.is_empty() || loses_log_end(kept.plan())) && !accepts_loss {
@@ -150,9 +149,13 @@ impl RawRecovery {
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
             );
-            let contest =
-                Contest::new(*cluster, survivors.iter().map(|it| it.member).collect(), *last, configuration);
-            match contest.also_at(&addresses).run(&*clock, &inquirer).await {
+            let preflight = Preflight::new(
+                *cluster,
+                survivors.iter().map(|it| it.member).collect(),
+                *last,
+                configuration,
+            );
+            match preflight.also_at(&addresses).run(&*clock, &prober).await {
                 Some((objection, _)) if !crate::mutant!("machine-asks-nobody") => {
                     Err(RecoveryError::Refused(objection))
                 }
@@ -162,7 +165,7 @@ impl RawRecovery {
             }
         };
         let applied = Box::pin(apply).await;
-        drop(presence);
+        drop(responder);
         sleep(&*clock, CLOSE_PAUSE).await;
         applied
     }

@@ -3,7 +3,7 @@
 use crate::core::{Index, LogId, MessageBody, Raft, Term};
 use crate::history::History;
 
-/// The state behind a [hold](crate::lifecycle::Hold).
+/// The state behind a [hold](crate::datadir::HaltMarker).
 pub(crate) struct Conflicts {
     pub(super) history: History,
     pub(super) incarnation: u64,

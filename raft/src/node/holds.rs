@@ -1,6 +1,6 @@
 //! Stops a node with its data in place if its cluster has lost entries that are committed here.
 
-use crate::lifecycle::Hold;
+use crate::datadir::HaltMarker;
 use crate::state_machine::StateMachine;
 
 use super::conflicts::Conflicts;
@@ -33,6 +33,6 @@ impl<S: StateMachine> EventLoop<S> {
         }
         let reason =
             format!("{finding}. That happens if the disk of another member is put back to an earlier state");
-        self.storage.hold(Hold { addresses: Vec::new(), reason });
+        self.storage.hold(HaltMarker::for_good(reason));
     }
 }

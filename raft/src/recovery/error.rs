@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use crate::core::{Index, NodeId};
 use crate::identity::{ClusterId, IdentityError};
-use crate::lifecycle::Objection;
 use crate::snapshot::SnapshotError;
 use crate::state_machine::StateMachineError;
+use crate::supervisor::decide::Objection;
 use crate::wal::WalError;
 
 /// A recovery is not possible. The message is one line for the operator.

@@ -20,8 +20,6 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
-mod containment;
-mod contest;
 mod error;
 mod log;
 pub(crate) mod plan;
@@ -37,9 +35,6 @@ use crate::core::{Entry, Index, LogId};
 use crate::disk::{DirLock, SharedDisk};
 use crate::snapshot::Origin;
 use crate::state_machine::Applied;
-pub use containment::is_contained;
-pub(crate) use containment::{outline, stored_voters};
-pub use contest::Contest;
 pub use error::{Damage, RecoveryError};
 pub use log::Log;
 pub use plan::{Plan, SurvivorReport};
@@ -47,6 +42,9 @@ pub use rebuild::Rebuilt;
 pub use survivor::{Base, Source, Survivor};
 pub(crate) use survivor::{identity_of, is_unstarted};
 pub use switch::{empty, finish};
+
+/// Where release 0.3.0 had these.
+pub use crate::supervisor::{Preflight as Contest, containment::is_contained};
 
 /// Is told what a long step is doing, about once per MiB.
 pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);

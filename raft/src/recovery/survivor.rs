@@ -36,14 +36,14 @@ pub enum Source {
 pub struct Survivor<D> {
     /// The directory.
     pub dir: D,
-    pub(super) identity: Identity,
-    pub(super) record: ClusterRecord,
+    pub(crate) identity: Identity,
+    pub(crate) record: ClusterRecord,
     /// The states that it has.
     pub bases: Vec<Base>,
     /// See [`Recoverable::committed`].
     noted: Option<LogId>,
     /// `None` if it cannot be read.
-    pub(super) log: Option<StoredLog>,
+    pub(crate) log: Option<StoredLog>,
     /// Set if another of its files shows that its log had more.
     outdated: Option<OutdatedLog>,
     /// Its log with the intact entries of all survivors, if any of their logs is damaged.
@@ -121,7 +121,7 @@ pub(crate) fn identity_of(dir: &impl Recoverable) -> Result<(Identity, ClusterRe
 }
 
 impl<D: Recoverable> Survivor<D> {
-    pub(super) fn read(dir: &D) -> Result<Self, D::Error> {
+    pub(crate) fn read(dir: &D) -> Result<Self, D::Error> {
         let _lock = lock(dir)?;
         let (identity, record) = identity_of(dir)?;
         let bases = vec![Base { last: LogId::ZERO, source: Source::Empty }];
@@ -182,7 +182,7 @@ impl<D: Recoverable> Survivor<D> {
     }
 
     /// The last entry that its log is known to have had, if it lacks that now.
-    pub(super) fn lost(&self) -> Option<LogId> {
+    pub(crate) fn lost(&self) -> Option<LogId> {
         self.log.as_ref().and_then(StoredLog::lost).max(self.outdated.map(|outdated| outdated.reached))
     }
 
@@ -271,12 +271,12 @@ impl<D: Recoverable> Survivor<D> {
     }
 
     /// The committed entries up to which it has or had a state. A log drops only such entries.
-    pub(super) fn applied(&self) -> impl Iterator<Item = LogId> {
+    pub(crate) fn applied(&self) -> impl Iterator<Item = LogId> {
         self.bases.iter().map(|base| base.last).chain(self.log.as_ref().map(StoredLog::start))
     }
 
     /// Entries that it knows to be committed.
-    pub(super) fn committed(&self) -> impl Iterator<Item = LogId> {
+    pub(crate) fn committed(&self) -> impl Iterator<Item = LogId> {
         self.applied().chain(self.noted)
     }
 

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use raft::clock::BoxFuture;
 use raft::core::{Change, Index, Member};
 use raft::healing::{self, Healer, HealingError, Leader, StartFailure};
-use raft::lifecycle::{Founding, Naming};
 use raft::node::{Environment, NodeOptions, StartError, StopReason};
+use raft::supervisor::decide::{Bootstrap, Naming};
 
 use super::node::{Node, NodeError, NodeSetup};
 use super::service::Service;
@@ -57,11 +57,11 @@ impl Healing {
 
     /// Says which cluster the node may form, and to which one it must belong.
     #[must_use]
-    pub fn founding(self, founding: Founding, cluster: Option<u128>) -> Self {
+    pub fn founding(self, founding: Bootstrap, cluster: Option<u128>) -> Self {
         Self { healer: self.healer.founding(founding, cluster), ..self }
     }
 
-    /// Says how the node restores its backup, with [`Founding::Restore`].
+    /// Says how the node restores its backup, with [`Bootstrap::Restore`].
     #[must_use]
     pub fn restoring(self, restore: RestoreBackup) -> Self {
         Self { healer: self.healer.restoring(Arc::new(move || restore().map_err(io::Error::other))), ..self }

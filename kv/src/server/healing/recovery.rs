@@ -14,12 +14,12 @@ use raft::blocking::{Worker, run_on};
 use raft::clock::{self, Clock};
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode};
-use raft::formation::{Inquirer, NO_ID, Presence};
+use raft::formation::{NO_ID, ProbeResponder, Prober};
 use raft::healing::BEGINS_ALONE;
 use raft::identity::{self, ClusterId, Identity};
-use raft::lifecycle::{Founding, LifeCycle, List, Objection, Own, Step, View, Wishes};
 use raft::node::Environment;
-use raft::recovery::Contest;
+use raft::supervisor::Preflight;
+use raft::supervisor::decide::{Bootstrap, LifeCycle, List, LocalState, Objection, StartOptions, Step, View};
 use raft::transport::PeerOptions;
 
 use crate::recovery::{self, DataDir, Plan, REQUEST_FILE, Recovery, RecoveryError};
@@ -143,21 +143,21 @@ impl StartRecovery {
         if self.addresses.is_empty() {
             return Ok(true);
         }
-        let (inquirer, clock) = (self.inquirer(), &*self.environment.clock);
+        let (prober, clock) = (self.prober(), &*self.environment.clock);
         let own = Bytes::from([BEGINS_ALONE, &self.seed.to_be_bytes()].concat());
         let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
-        let presence = self.presence(&inquirer, empty, own.clone()).await?;
-        let mut wishes = Wishes::new(String::new());
-        wishes.founding = Founding::Alone;
+        let responder = self.responder(&prober, empty, own.clone()).await?;
+        let mut wishes = StartOptions::new(String::new());
+        wishes.founding = Bootstrap::Alone;
         let list: List =
             self.addresses.iter().chain([&wishes.name]).map(|it| (it.clone(), it.clone())).collect();
         let mut life_cycle = LifeCycle::new(wishes);
         let is_alone = loop {
-            let mut view = View::new(Own::Backup, list.clone(), Vec::new());
-            let answers = join_all(self.addresses.iter().map(|address| inquirer.look(address, None))).await;
-            for (mut sight, context) in answers.into_iter().flatten() {
-                sight.is_recovering |= context.starts_with(BEGINS_ALONE) && context != own;
-                view.sights.push(sight);
+            let mut view = View::new(LocalState::Backup, list.clone(), Vec::new());
+            let answers = join_all(self.addresses.iter().map(|address| prober.look(address, None))).await;
+            for (mut peer, context) in answers.into_iter().flatten() {
+                peer.is_recovering |= context.starts_with(BEGINS_ALONE) && context != own;
+                view.sights.push(peer);
             }
             if let Step::Form { is_alone } = life_cycle.step(&view) {
                 break is_alone;
@@ -165,23 +165,23 @@ impl StartRecovery {
             clock::sleep(clock, PAUSE).await;
         };
         // The port is closed meanwhile.
-        drop(presence);
+        drop(responder);
         clock::sleep(clock, PAUSE / 10).await;
         Ok(is_alone)
     }
 
-    fn inquirer(&self) -> Inquirer {
+    fn prober(&self) -> Prober {
         let Environment { clock, net, .. } = &self.environment;
-        Inquirer::new(Arc::clone(clock), Arc::clone(net), self.peer.clone())
+        Prober::new(Arc::clone(clock), Arc::clone(net), self.peer.clone())
     }
 
-    async fn presence(
+    async fn responder(
         &self,
-        inquirer: &Inquirer,
+        prober: &Prober,
         identity: Identity,
         context: Bytes,
-    ) -> Result<Presence, String> {
-        let begun = Presence::begin(inquirer, &self.listen, identity, context).await;
+    ) -> Result<ProbeResponder, String> {
+        let begun = ProbeResponder::begin(prober, &self.listen, identity, context).await;
         begun.map_err(|error| format!("cannot listen for peers on {}: {error}", self.listen))
     }
 
@@ -192,15 +192,15 @@ impl StartRecovery {
         identity: Identity,
         show: impl Fn(&Plan),
     ) -> Result<Result<(), Refusal>, String> {
-        let (inquirer, clock) = (self.inquirer(), &self.environment.clock);
-        let presence = self.presence(&inquirer, identity, Bytes::new()).await?;
+        let (prober, clock) = (self.prober(), &self.environment.clock);
+        let responder = self.responder(&prober, identity, Bytes::new()).await?;
         let (mut progress, seed) = (self.progress(), self.seed);
         let prepare = move |dir: &DataDir| {
             Recovery::prepare(std::slice::from_ref(dir), &mut progress).map_err(|error| with_advice(&error))
         };
         let recovery = self.on_disk(worker, prepare).await?;
         let (plan, dir) = (recovery.plan(), self.dir.place().1.display());
-        presence.claim(plan.last.entry);
+        responder.claim(plan.last.entry);
         let refusal = if plan.has_loss() {
             Some((
                 format!(
@@ -212,7 +212,7 @@ impl StartRecovery {
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
             );
-            let refusal = contest(plan).also_at(&self.addresses).run(&**clock, &inquirer).await;
+            let refusal = preflight(plan).also_at(&self.addresses).run(&**clock, &prober).await;
             refusal.map(|(objection, is_shared)| {
                 let advice = match objection {
                     Objection::Majority { .. } | Objection::Led { .. } => format!("remove the flag, or stop the others first. After {REFUSALS_MAX} refusals it is ignored"),
@@ -239,7 +239,7 @@ impl StartRecovery {
             tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster or --recover");
         }
         // The port is closed meanwhile.
-        drop(presence);
+        drop(responder);
         clock::sleep(&**clock, PAUSE / 10).await;
         Ok(refusal.map_or(Ok(()), Err))
     }
@@ -266,8 +266,8 @@ impl StartRecovery {
 }
 
 /// Asks the members that are not among the survivors whether anything speaks against this plan.
-pub async fn objection(plan: &Plan, clock: &dyn Clock, inquirer: &Inquirer) -> Option<Objection> {
-    contest(plan).at_once().run(clock, inquirer).await.map(|(objection, _)| objection)
+pub async fn objection(plan: &Plan, clock: &dyn Clock, prober: &Prober) -> Option<Objection> {
+    preflight(plan).at_once().run(clock, prober).await.map(|(objection, _)| objection)
 }
 
 fn with_advice(error: &RecoveryError) -> String {
@@ -279,9 +279,9 @@ fn with_advice(error: &RecoveryError) -> String {
     format!("{error}{advice}")
 }
 
-fn contest(plan: &Plan) -> Contest {
+fn preflight(plan: &Plan) -> Preflight {
     let survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
-    Contest::new(plan.cluster, survivors, plan.last.entry, &plan.configuration)
+    Preflight::new(plan.cluster, survivors, plan.last.entry, &plan.configuration)
 }
 
 fn marker(disk: &dyn Disk, dir: &Path) -> io::Result<Option<String>> {

@@ -13,11 +13,11 @@ use crate::core::{
     Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
 };
 use crate::datadir;
+use crate::datadir::HaltMarker;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
 use crate::history::History;
 use crate::identity::{self, Identity};
-use crate::lifecycle::Hold;
 use crate::node::options::NodeOptions;
 use crate::node::storage::space;
 use crate::outdated_log::is_only_voter;
@@ -92,7 +92,7 @@ pub(super) fn open_identity(
         options.core.id,
         SplitMix64::derived(options.core.seed, now.0).next_u64(),
     )?;
-    if let Some(hold) = Hold::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
+    if let Some(hold) = HaltMarker::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
         return Err(at(std::io::Error::other(hold.explain(dir))));
     }
     if identity.log_created {

@@ -486,7 +486,7 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// Records a hold, and stops the node.
-    pub(crate) fn hold(&self, hold: crate::lifecycle::Hold) {
+    pub(crate) fn hold(&self, hold: crate::datadir::HaltMarker) {
         self.space.in_data_dir(move |disk, dir| {
             let store = || {
                 let identity = crate::identity::load(disk, dir).map_err(std::io::Error::other)?;

@@ -70,15 +70,8 @@ const NOTES: [(&str, &[&str]); 8] = [
 const SAVED_INDEX: &[&str] = &["store/index-", "kv::store::saved_index"];
 
 /// What decides which cluster takes writes, and which members it has.
-const OF_OPERATOR: &[&str] = &[
-    "follow/",
-    "etcd::follow",
-    "kv::follow",
-    "healing/",
-    "raft::healing",
-    "raft::lifecycle",
-    "raft::recovery",
-];
+const OF_OPERATOR: &[&str] =
+    &["follow/", "etcd::follow", "kv::follow", "healing/", "raft::supervisor", "raft::recovery"];
 
 /// The events before `violation` that belong to its feature.
 pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {

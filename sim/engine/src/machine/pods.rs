@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft::core::{Index, NodeId};
-use raft::lifecycle::Founding;
 use raft::lineage;
 use raft::machine::raw::{Instance, Kept, Known, MachineDir, Parts, RawNode, RawRecovery, Versions};
 use raft::machine::{Context, Healing, Machine, Options, RecoveryError, Reply, decode, encode};
 use raft::node::StopReason;
+use raft::supervisor::decide::Bootstrap;
 use serde::{Deserialize, Serialize};
 
 use crate::env::disk::SimDisk;
@@ -186,8 +186,8 @@ fn known(pods: &Pods<OnPods>, pod: usize, seed: u64, disk: &SimDisk) -> Result<K
         healing = healing.only_in(cluster);
     }
     Ok(Known::ByName(match founding {
-        Founding::Never => healing.joining(),
-        Founding::Restore => {
+        Bootstrap::Never => healing.joining(),
+        Bootstrap::Restore => {
             pods.copy_backup(disk, Path::new(BACKUP)).map_err(|error| error.to_string())?;
             healing.restoring(BACKUP)
         }

@@ -1,6 +1,6 @@
 //! The steps of an operator who loses a volume while a new cluster still grows to its list.
 
-use raft::lifecycle::Founding;
+use raft::supervisor::decide::Bootstrap;
 
 use super::ledger::Keys;
 use super::{Operator, PATIENCE_NS, Service};
@@ -22,7 +22,7 @@ impl<S: Service> Operator<'_, S> {
         let saved = self.save_backup().await?;
         self.lose_volumes(&saved);
         for pod in 0..self.size {
-            let founding = if pod == restorer { Founding::Restore } else { Founding::Never };
+            let founding = if pod == restorer { Bootstrap::Restore } else { Bootstrap::Never };
             self.pods.configure(pod, |it| it.founding = (founding, None));
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raft::healing::role_obstacle;
-use raft::lifecycle::Founding;
+use raft::supervisor::decide::Bootstrap;
 
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
 use super::{Operator, PATIENCE_NS, Service, pods};
@@ -389,7 +389,7 @@ impl<S: Service> Operator<'_, S> {
         self.decide().await
     }
 
-    fn restart_with(&self, pod: usize, founding: (Founding, Option<u128>)) {
+    fn restart_with(&self, pod: usize, founding: (Bootstrap, Option<u128>)) {
         self.pods.stop(pod);
         self.pods.configure(pod, |it| it.founding = founding);
         self.pods.start(pod);
@@ -422,14 +422,14 @@ impl<S: Service> Operator<'_, S> {
         let (order, cluster) = (self.shuffled(), self.pods.cluster(0));
         let saved = self.save_backup().await?;
         let mut volumes: Vec<_> = order.iter().map(|pod| self.pods.swap_volume(*pod, None)).collect();
-        let guard = *self.random.pick(&[(Founding::Never, None), (Founding::WithAll, cluster)]);
+        let guard = *self.random.pick(&[(Bootstrap::Never, None), (Bootstrap::WithAll, cluster)]);
         order.iter().for_each(|pod| self.restart_with(*pod, guard));
         self.pass(PATIENCE_NS).await?;
         let (silent, restoring) = (order[0], self.random.range(1..self.size + 1));
         self.pods.swap_volume(silent, Some(volumes.swap_remove(0)));
-        self.pods.configure(silent, |it| it.founding = (Founding::Never, None));
+        self.pods.configure(silent, |it| it.founding = (Bootstrap::Never, None));
         for (at, &pod) in order.iter().rev().enumerate() {
-            let founding = (if at < restoring { Founding::Restore } else { Founding::Never }, None);
+            let founding = (if at < restoring { Bootstrap::Restore } else { Bootstrap::Never }, None);
             self.pods.configure(pod, |it| it.founding = founding);
             if pod != silent {
                 self.restart_with(pod, founding);
@@ -454,7 +454,8 @@ impl<S: Service> Operator<'_, S> {
     }
 
     pub(super) fn remove_restore_option(&self) {
-        (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.founding = (Founding::WithAll, None)));
+        (0..self.size)
+            .for_each(|pod| self.pods.configure(pod, |it| it.founding = (Bootstrap::WithAll, None)));
         self.stop_all();
         self.start_all();
     }

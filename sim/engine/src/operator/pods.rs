@@ -12,12 +12,13 @@ use parking_lot::Mutex;
 use raft::clock::timeout;
 use raft::core::{Index, NodeId};
 
+use raft::datadir::HaltMarker;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, OpenMode};
 use raft::identity::{self, Identity};
-use raft::lifecycle::{Founding, Hold, List};
 use raft::lineage;
 use raft::node::{Environment, RaftHandle};
+use raft::supervisor::decide::{Bootstrap, List};
 
 use super::ledger::{Keys, Ledger};
 use super::small_node::{self, DATA_DIR};
@@ -129,7 +130,7 @@ pub struct Pod<S: Service> {
     pub name: usize,
     pub is_forced: bool,
     /// Which cluster it may form, and to which one it is pinned.
-    pub founding: (Founding, Option<u128>),
+    pub founding: (Bootstrap, Option<u128>),
     /// Without self-healing, it must be a member.
     pub heals: bool,
     pub attachment: Option<S::Attachment>,
@@ -216,7 +217,7 @@ impl<S: Service> Pods<S> {
             list: list(3),
             name,
             is_forced: false,
-            founding: (Founding::WithAll, None),
+            founding: (Bootstrap::WithAll, None),
             heals: true,
             attachment: None,
             is_ready: false,
@@ -322,10 +323,14 @@ impl<S: Service> Pods<S> {
         Some(self.state.lock().pods[pod].volume.identity()?.cluster?.cluster)
     }
 
-    pub(super) fn hold(&self, pod: usize) -> Option<Hold> {
+    pub(super) fn hold(&self, pod: usize) -> Option<HaltMarker> {
         let volume = &self.state.lock().pods[pod].volume;
-        Hold::load(&volume.disk.process_crash_image(), DATA_DIR.as_ref(), volume.identity()?.incarnation)
-            .ok()?
+        HaltMarker::load(
+            &volume.disk.process_crash_image(),
+            DATA_DIR.as_ref(),
+            volume.identity()?.incarnation,
+        )
+        .ok()?
     }
 
     /// The keys that the member on a pod had applied at the last [stock](Self::take_stock).

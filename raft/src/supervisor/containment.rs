@@ -2,10 +2,9 @@
 //!
 //! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
 
-use super::survivor::{Source, Survivor};
-use super::{Recoverable, RecoveryError};
 use crate::core::{Index, LogId, Payload};
-use crate::lifecycle::Outline;
+use crate::history::Outline;
+use crate::recovery::{Recoverable, RecoveryError, Source, Survivor};
 use crate::snapshot::open_backup;
 
 /// How much of the log is in memory at a time.

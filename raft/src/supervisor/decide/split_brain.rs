@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use super::{Cause, Conflict, Sight, Standing, View};
+use super::{Cause, Conflict, MemberState, ProbedPeer, View};
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 
 /// A member that has bootstrapped alone may still be the only voter, and acknowledges writes as soon as it runs. So it looks for a
 /// [`second_cluster`] before it starts. Other members look for one while they run.
-pub(super) fn before_start(own: &Standing, view: &View) -> Option<Conflict> {
+pub(super) fn before_start(own: &MemberState, view: &View) -> Option<Conflict> {
     let needless = needless_recovery(own, view);
     if needless.is_none() && own.has_founded_alone { second_cluster(own, view) } else { needless }
 }
 
 /// Another cluster works, and is at least as large. One that the member's cluster has replaced does not count: it stops by itself.
-pub(super) fn second_cluster(own: &Standing, view: &View) -> Option<Conflict> {
+pub(super) fn second_cluster(own: &MemberState, view: &View) -> Option<Conflict> {
     let size = own_size(own, view);
     let (cluster, nodes) = other_working_clusters(own, view)
         .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
@@ -23,7 +23,7 @@ pub(super) fn second_cluster(own: &Standing, view: &View) -> Option<Conflict> {
 
 /// The operator has recovered a cluster that still has its majority. The recovered member would stop that cluster as soon as it
 /// runs. So it does not start if it has never run, or if it was the founder and its cluster is no larger.
-fn needless_recovery(own: &Standing, view: &View) -> Option<Conflict> {
+fn needless_recovery(own: &MemberState, view: &View) -> Option<Conflict> {
     let (cluster, nodes) =
         other_working_clusters(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
     let is_outnumbered =
@@ -32,8 +32,8 @@ fn needless_recovery(own: &Standing, view: &View) -> Option<Conflict> {
 }
 
 /// The nodes of each cluster.
-pub(super) fn by_cluster(peers: &[Sight]) -> BTreeMap<u128, Vec<&Sight>> {
-    let mut clusters: BTreeMap<u128, Vec<&Sight>> = BTreeMap::new();
+pub(super) fn by_cluster(peers: &[ProbedPeer]) -> BTreeMap<u128, Vec<&ProbedPeer>> {
+    let mut clusters: BTreeMap<u128, Vec<&ProbedPeer>> = BTreeMap::new();
     for peer in peers {
         if let Some(cluster) = peer.cluster {
             clusters.entry(cluster).or_default().push(peer);
@@ -44,9 +44,9 @@ pub(super) fn by_cluster(peers: &[Sight]) -> BTreeMap<u128, Vec<&Sight>> {
 
 /// The other clusters that have a leader. A node with another name than the listed one is a mistake in the list, and does not count.
 fn other_working_clusters<'a>(
-    own: &Standing,
+    own: &MemberState,
     view: &'a View,
-) -> impl Iterator<Item = (u128, Vec<&'a Sight>)> {
+) -> impl Iterator<Item = (u128, Vec<&'a ProbedPeer>)> {
     let mut clusters = by_cluster(&view.sights);
     clusters.remove(&own.cluster);
     let majority = view.list.len() / 2 + 1;
@@ -61,7 +61,7 @@ fn other_working_clusters<'a>(
 
 /// How many nodes count for the member's own cluster. That is at least a majority of its voters, or one stray node could stop a
 /// large cluster whose other members are restarting.
-fn own_size(own: &Standing, view: &View) -> usize {
+fn own_size(own: &MemberState, view: &View) -> usize {
     let answering = 1 + view.sights.iter().filter(|peer| peer.cluster == Some(own.cluster)).count();
     answering.max(own.voters / 2 + 1)
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, PANICKED, lock};
+use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, PANICKED, containment, lock};
 use crate::address::overlap;
 use crate::blocking::run_on;
 use crate::clock;
 use crate::core::LogId;
 use crate::identity::Identity;
-use crate::lifecycle::{List, Own, Phase, Sight, Standing, Step, View};
 use crate::lineage;
 use crate::node::StartError;
-use crate::recovery::{self, Recoverable};
+use crate::recovery::Recoverable;
 use crate::snapshot::{self, restore_dir};
+use crate::supervisor::decide::{List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
 
 /// How long a member that starts waits for the others. It asks again while it runs.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,58 +30,64 @@ impl<D: Recoverable> Healer<D> {
         let identity = self.identity().await?;
         let mut own = self.own(identity.as_ref(), phase).await?;
         let (held, is_hurried) = match &own {
-            Own::Member(Standing { hold: Some(addresses), .. }) => (addresses.clone(), false),
+            LocalState::Member(MemberState { hold: Some(addresses), .. }) => (addresses.clone(), false),
             // A recovered member would stop the old cluster as soon as it runs.
-            Own::Member(Standing { has_founded_alone: true, parent: Some(_), .. }) => (Vec::new(), false),
-            Own::Member(standing) => (Vec::new(), standing.has_run && phase == Phase::Starting),
+            LocalState::Member(MemberState { has_founded_alone: true, parent: Some(_), .. }) => {
+                (Vec::new(), false)
+            }
+            LocalState::Member(member) => (Vec::new(), member.has_run && phase == Phase::Starting),
             _ => (Vec::new(), false),
         };
         let here = list.get(&self.name).map_or("", String::as_str);
         let unlisted = held.iter().chain(&also).filter(|it| !list.values().any(|listed| overlap(listed, it)));
         let addresses: BTreeSet<&String> = list.values().chain(unlisted).filter(|it| *it != here).collect();
         let look = async |address: &String| {
-            let looking = self.inquirer.look(address, identity.as_ref().map(|identity| (identity, here)));
-            let (mut sight, context) = match is_hurried {
+            let looking = self.prober.look(address, identity.as_ref().map(|identity| (identity, here)));
+            let (mut peer, context) = match is_hurried {
                 true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
                 false => looking.await.ok()?,
             };
-            sight.is_recovering |= context.starts_with(BEGINS_ALONE);
-            sight.has_seen_cluster = context.starts_with(HAS_SEEN_CLUSTER);
+            peer.is_recovering |= context.starts_with(BEGINS_ALONE);
+            peer.has_seen_cluster = context.starts_with(HAS_SEEN_CLUSTER);
             // A list without names has the addresses in their place.
-            sight.has_listed_name =
+            peer.has_listed_name =
                 [&(self.naming.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
-            Some(sight)
+            Some(peer)
         };
-        let mut sights: Vec<Sight> =
+        let mut sights: Vec<ProbedPeer> =
             join_all(addresses.into_iter().map(look)).await.into_iter().flatten().collect();
-        if let Own::Member(Standing {
-            cluster, has_run, phase: Phase::Starting | Phase::Left { .. }, ..
+        if let LocalState::Member(MemberState {
+            cluster,
+            has_run,
+            phase: Phase::Starting | Phase::Left { .. },
+            ..
         }) = own
         {
-            for sight in &mut sights {
-                if let Some(parent) = sight.parent.filter(|parent| parent.cluster == cluster) {
-                    sight.contains_own = self.is_contained(parent.kept).await;
+            for peer in &mut sights {
+                if let Some(parent) = peer.parent.filter(|parent| parent.cluster == cluster) {
+                    peer.contains_own = self.is_contained(parent.kept).await;
                 }
-                if sight.says_removed && has_run && !crate::mutant!("removal-uncompared") {
-                    let own = self.read(recovery::outline).await.map_err(|error| {
+                if peer.says_removed && has_run && !crate::mutant!("removal-uncompared") {
+                    let own = self.read(containment::outline).await.map_err(|error| {
                         StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
                     })?;
-                    sight.has_other_history = own.contradicts(&sight.outline);
+                    peer.has_other_history = own.contradicts(&peer.outline);
                 }
             }
         }
-        if let Own::Member(standing @ Standing { has_founded_alone: true, has_run: true, .. }) = &mut own
+        if let LocalState::Member(member @ MemberState { has_founded_alone: true, has_run: true, .. }) =
+            &mut own
             && !matches!(phase, Phase::Running { .. })
-            && sights.iter().any(|it| it.cluster.is_some_and(|other| other != standing.cluster))
+            && sights.iter().any(|it| it.cluster.is_some_and(|other| other != member.cluster))
             && !crate::mutant!("founder-counts-alone")
         {
             // In doubt it starts, and decides when it knows its configuration.
-            standing.voters = self.read(recovery::stored_voters).await.unwrap_or(list.len());
+            member.voters = self.read(containment::stored_voters).await.unwrap_or(list.len());
         }
         Ok(View::new(own, list, sights))
     }
 
-    async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<Own, StartError> {
+    async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<LocalState, StartError> {
         let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
         else {
             let disk = self.dir.disk().clone();
@@ -91,14 +97,14 @@ impl<D: Recoverable> Healer<D> {
                     crate::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
                 Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
             });
-            return Ok(if has_backup.await? { Own::Backup } else { Own::Empty });
+            return Ok(if has_backup.await? { LocalState::Backup } else { LocalState::Empty });
         };
-        let mut standing = Standing::default();
-        (standing.cluster, standing.parent) = (record.cluster, lineage::parent(record));
-        standing.has_founded_alone = record.members.keys().eq(identity.map(|it| &it.member));
-        (standing.has_run, standing.phase) = (has_run, phase);
-        standing.hold = self.hold().await?.map(|hold| hold.addresses);
-        Ok(Own::Member(standing))
+        let mut member = MemberState::default();
+        (member.cluster, member.parent) = (record.cluster, lineage::parent(record));
+        member.has_founded_alone = record.members.keys().eq(identity.map(|it| &it.member));
+        (member.has_run, member.phase) = (has_run, phase);
+        member.hold = self.hold().await?.map(|hold| hold.addresses);
+        Ok(LocalState::Member(member))
     }
 
     async fn read<T: Send + 'static>(
@@ -111,7 +117,7 @@ impl<D: Recoverable> Healer<D> {
     }
 
     async fn is_contained(&self, kept: LogId) -> bool {
-        self.read(move |dir| recovery::is_contained(dir, kept)).await.unwrap_or_else(|error| {
+        self.read(move |dir| containment::is_contained(dir, kept)).await.unwrap_or_else(|error| {
             tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
             false
         })

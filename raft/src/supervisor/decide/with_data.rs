@@ -3,18 +3,18 @@
 //! Its disk may have the only copy of an acknowledged write. So the files are quarantined only if a cluster is known to have all of its
 //! writes. In any other dispute, the member halts with its files in place, and a person decides.
 
-use super::{Cause, Conflict, LifeCycle, Phase, Sight, Standing, Step, View, split_brain};
+use super::{Cause, Conflict, LifeCycle, MemberState, Phase, ProbedPeer, Step, View, split_brain};
 use crate::mutant;
 
 impl LifeCycle {
-    pub(super) fn with_data(&self, own: &Standing, view: &View) -> Step {
+    pub(super) fn with_data(&self, own: &MemberState, view: &View) -> Step {
         if is_halted_for_good(own) {
             return Step::Stay;
         }
-        if !self.wishes.allows(own.cluster) {
+        if !self.options.allows(own.cluster) {
             return Step::Stop(Conflict::of(Cause::NotWanted, own.cluster, &[]));
         }
-        let is_listed = view.list.contains_key(&self.wishes.name);
+        let is_listed = view.list.contains_key(&self.options.name);
         match own.phase {
             Phase::Running { .. } => while_running(own, view),
             Phase::Left { .. } if !is_listed => Step::Exit,
@@ -24,14 +24,14 @@ impl LifeCycle {
 }
 
 /// The log of a running member still grows. So it first stops, and only then compares its log with the other side.
-fn while_running(own: &Standing, view: &View) -> Step {
+fn while_running(own: &MemberState, view: &View) -> Step {
     if is_removed(own, view) || !successors(own, view).is_empty() {
         return Step::Leave;
     }
     split_brain::second_cluster(own, view).map_or(Step::Serve, Step::Stop)
 }
 
-fn while_stopped(own: &Standing, view: &View, is_listed: bool) -> Step {
+fn while_stopped(own: &MemberState, view: &View, is_listed: bool) -> Step {
     if has_diverged(view) {
         return Step::Stop(Conflict::of(Cause::OtherHistory, own.cluster, &[]));
     }
@@ -52,7 +52,7 @@ fn while_stopped(own: &Standing, view: &View, is_listed: bool) -> Step {
 }
 
 /// Only a committed configuration removes a member. Silence proves nothing: the others may be gone, with their copies of its writes.
-fn is_removed(own: &Standing, view: &View) -> bool {
+fn is_removed(own: &MemberState, view: &View) -> bool {
     own.phase == (Phase::Left { is_removed: true })
         || view.sights.iter().any(|peer| peer.cluster == Some(own.cluster) && peer.says_removed)
         || (view.sights.is_empty() && own.phase != Phase::Starting && mutant!("heal-alone"))
@@ -65,32 +65,33 @@ fn has_diverged(view: &View) -> bool {
 }
 
 /// The nodes whose cluster was recovered from that of this member.
-fn successors<'a>(own: &Standing, view: &'a View) -> Vec<&'a Sight> {
+fn successors<'a>(own: &MemberState, view: &'a View) -> Vec<&'a ProbedPeer> {
     view.sights.iter().filter(|peer| peer.replaces(own.cluster)).collect()
 }
 
 /// A volume from before a recovery is not needed if the recovery has kept every write in its log.
-fn has_recovery_kept_all(successors: &[&Sight]) -> bool {
+fn has_recovery_kept_all(successors: &[&ProbedPeer]) -> bool {
     successors.iter().any(|peer| peer.contains_own || mutant!("heal-discards-writes"))
 }
 
 /// The operator may have recovered from a member that was behind. This one then has the writes that are missing there.
-fn writes_that_a_recovery_lacks(own: &Standing, successors: &[&Sight]) -> Option<Conflict> {
-    let kept =
-        |peer: &Sight| peer.parent.filter(|parent| parent.cluster == own.cluster).map(|parent| parent.kept);
+fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -> Option<Conflict> {
+    let kept = |peer: &ProbedPeer| {
+        peer.parent.filter(|parent| parent.cluster == own.cluster).map(|parent| parent.kept)
+    };
     let newest = successors.iter().max_by_key(|peer| kept(peer))?;
     let cause = kept(newest).map_or(Cause::Replaced, |kept| Cause::LaterWrites { kept });
     Some(Conflict::of(cause, newest.cluster?, successors))
 }
 
 /// A halt marker without addresses names nobody who could give way. The histories have diverged, or the marker is damaged.
-fn is_halted_for_good(own: &Standing) -> bool {
+fn is_halted_for_good(own: &MemberState) -> bool {
     own.hold.as_ref().is_some_and(Vec::is_empty)
 }
 
 /// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
 /// each node of that side answers that it is empty, or has joined this member's cluster.
-fn is_still_halted(own: &Standing, view: &View) -> bool {
+fn is_still_halted(own: &MemberState, view: &View) -> bool {
     let has_given_way = |address: &String| {
         let mut there = view.sights.iter().filter(|peer| peer.address == *address);
         there.any(|peer| peer.is_empty || peer.cluster == Some(own.cluster))

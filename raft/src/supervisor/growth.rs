@@ -19,10 +19,10 @@ use super::{Healer, PAUSE, lock};
 use crate::address::overlap;
 use crate::clock;
 use crate::core::Configuration;
-use crate::lifecycle::List;
 use crate::mutant;
 use crate::node::RaftHandle;
 use crate::recovery::Recoverable;
+use crate::supervisor::decide::List;
 
 /// The fewest voters of which one may fail.
 const REDUNDANT_VOTERS: usize = 3;

@@ -1,4 +1,4 @@
-//! The file `CONFLICT`, which keeps a member stopped until a person has chosen between two histories.
+//! The *halt marker*, the file `CONFLICT`. After a split brain, it keeps a member stopped until a person has chosen between two histories.
 //!
 //! ```text
 //! conflict 1 INCARNATION
@@ -11,32 +11,34 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use crate::datadir;
+use crate::datadir::{self, CONFLICT};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode};
-
-/// The name of the file in a data directory.
-pub const HOLD_FILE: &str = datadir::CONFLICT;
 
 /// How much of the file is read.
 const BYTES_MAX: u64 = 64 << 10;
 
 /// Why a member stays stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hold {
-    /// Where the other side has answered. The hold ends when all of these nodes have given up their data. Without any, it does not end.
+pub struct HaltMarker {
+    /// Where the other side has answered. The halt ends when all of these nodes have given up their data. Without any, it does not end.
     pub addresses: Vec<String>,
     /// The conflict, in one line.
     pub reason: String,
 }
 
-impl Hold {
-    /// Reads the hold of the member with this incarnation. A damaged file is a hold that does not end.
+impl HaltMarker {
+    /// A marker that only a person ends, whoever answers.
+    pub(crate) const fn for_good(reason: String) -> Self {
+        Self { addresses: Vec::new(), reason }
+    }
+
+    /// Reads the marker of the member with this incarnation. A damaged file halts the member for good.
     ///
     /// # Errors
     /// The disk failed.
     pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Option<Self>> {
-        let file = match disk.open(&dir.join(HOLD_FILE), OpenMode::Read) {
+        let file = match disk.open(&dir.join(CONFLICT), OpenMode::Read) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
@@ -52,8 +54,7 @@ impl Hold {
                     .then_some(Self { addresses, reason: lines.next()?.to_owned() }),
             )
         };
-        let damaged =
-            || Some(Self { addresses: Vec::new(), reason: format!("the file {HOLD_FILE} is damaged") });
+        let damaged = || Some(Self::for_good(format!("the file {CONFLICT} is damaged")));
         Ok(parse().unwrap_or_else(damaged))
     }
 
@@ -63,7 +64,7 @@ impl Hold {
     /// The disk failed.
     pub fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let text = format!("conflict 1 {incarnation:016x}\n{}\n{}\n", self.addresses.join(" "), self.reason);
-        datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[HOLD_FILE], text.as_bytes())
+        datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], text.as_bytes())
     }
 
     /// Removes the file, durably.
@@ -71,7 +72,7 @@ impl Hold {
     /// # Errors
     /// The disk failed.
     pub fn end(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-        remove::file(disk, &dir.join(HOLD_FILE), Replacement::NoData)?;
+        remove::file(disk, &dir.join(CONFLICT), Replacement::NoData)?;
         disk.sync_dir(dir)
     }
 
@@ -96,22 +97,23 @@ mod tests {
     #[test]
     fn a_hold_counts_for_its_disk_and_a_damaged_one_for_all() {
         let temporary = tempfile::tempdir().unwrap();
-        let (dir, load) =
-            (temporary.path(), |incarnation| Hold::load(&RealDisk, temporary.path(), incarnation).unwrap());
+        let (dir, load) = (temporary.path(), |incarnation| {
+            HaltMarker::load(&RealDisk, temporary.path(), incarnation).unwrap()
+        });
         for addresses in [vec![], vec!["http://a:1,http://b:1".to_owned(), "c:1".to_owned()]] {
-            let hold = Hold { addresses, reason: "some reason".to_owned() };
+            let hold = HaltMarker { addresses, reason: "some reason".to_owned() };
             hold.store(&RealDisk, dir, 7).unwrap();
             assert_eq!((load(7), load(8)), (Some(hold), None));
         }
         let stored = "conflict 1 0000000000000007\nhttp://a:1,http://b:1 c:1\nsome reason\n";
         assert_eq!(
-            std::fs::read_to_string(dir.join(HOLD_FILE)).unwrap(),
+            std::fs::read_to_string(dir.join(CONFLICT)).unwrap(),
             stored,
             "the format does not change"
         );
-        std::fs::write(dir.join(HOLD_FILE), "conflict 1 7").unwrap();
+        std::fs::write(dir.join(CONFLICT), "conflict 1 7").unwrap();
         assert_eq!(load(8).unwrap().addresses, [""; 0]);
-        Hold::end(&RealDisk, dir).unwrap();
+        HaltMarker::end(&RealDisk, dir).unwrap();
         assert_eq!(load(7), None);
     }
 }

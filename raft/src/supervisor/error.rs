@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use crate::lifecycle::Hold;
+use crate::datadir::HaltMarker;
 use crate::node::StartError;
 
 /// Why a self-healing member does not start, or does not go on. Its files stay in place.
@@ -20,7 +20,7 @@ pub enum HealingError {
         /// The data directory.
         path: PathBuf,
         /// Where the other side is, and how it differs.
-        hold: Hold,
+        hold: HaltMarker,
     },
     /// The data directory belongs to another cluster than the one that the member is limited to.
     #[error("{reason}; correct that setting or the data directory")]

@@ -5,35 +5,35 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::Inquirer;
+use super::Prober;
 use crate::core::LogId;
 use crate::identity::Identity;
 use crate::transport::handshake::AcceptedNodes;
 use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::Tasks;
 
-/// Tells those who [look](Inquirer::look) which disk is here, and refuses all others, until it is dropped. If the disk is that of a
+/// Tells those who [look](Prober::look) which disk is here, and refuses all others, until it is dropped. If the disk is that of a
 /// member, it says that this is about to recover its cluster.
-pub struct Presence {
+pub struct ProbeResponder {
     handshakes: Arc<IncomingHandshakes>,
     last: Arc<Mutex<Option<LogId>>>,
     _task: Tasks,
 }
 
-impl Presence {
-    /// Listens at `address`, with the network and the timeouts of `inquirer`.
+impl ProbeResponder {
+    /// Listens at `address`, with the network and the timeouts of `prober`.
     ///
     /// # Errors
     /// The address cannot be used.
     pub async fn begin(
-        inquirer: &Inquirer,
+        prober: &Prober,
         address: &str,
         identity: Identity,
         context: Bytes,
     ) -> io::Result<Self> {
-        let mut listener = inquirer.net.listen(address).await?;
-        let clock = Arc::clone(&inquirer.clock);
-        let handshakes = Arc::new(IncomingHandshakes::new(clock, identity, context, &inquirer.options));
+        let mut listener = prober.net.listen(address).await?;
+        let clock = Arc::clone(&prober.clock);
+        let handshakes = Arc::new(IncomingHandshakes::new(clock, identity, context, &prober.options));
         let (last, mut task) = (Arc::new(Mutex::new(None)), Tasks::default());
         let shared = (Arc::clone(&handshakes), Arc::clone(&last));
         task.spawn(async move {

@@ -6,9 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::old_folders::{BEGUN, PREFIX, is_set_aside};
 use crate::core::NodeId;
-use crate::datadir;
+use crate::datadir::{self, QUARANTINE_BEGUN, QUARANTINE_PREFIX, is_quarantine};
 use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
 use crate::identity;
@@ -16,18 +15,19 @@ use crate::node::StartError;
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
-    let moved = disk.create_dir_all(&dir.join(BEGUN)).and_then(|()| move_files(disk, dir));
+    let moved = disk.create_dir_all(&dir.join(QUARANTINE_BEGUN)).and_then(|()| move_files(disk, dir));
     moved.map_err(|source| failure(dir, source))
 }
 
 /// Does the rest of [`begin`], if that was interrupted.
 pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
-    let finish = || if disk.exists(&dir.join(BEGUN))? { move_files(disk, dir).map(drop) } else { Ok(()) };
+    let finish =
+        || if disk.exists(&dir.join(QUARANTINE_BEGUN))? { move_files(disk, dir).map(drop) } else { Ok(()) };
     finish().map_err(|source| failure(dir, source))
 }
 
 fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
-    let (begun, _lock) = (dir.join(BEGUN), disk.lock_dir(dir)?);
+    let (begun, _lock) = (dir.join(QUARANTINE_BEGUN), disk.lock_dir(dir)?);
     disk.sync_dir(dir)?;
     // A start without self-healing may have made a new member here, after all files were moved.
     let incarnation =
@@ -50,7 +50,7 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     if let Some((cluster, _)) = owner {
         remove_earlier(disk, dir, cluster)?;
     }
-    let name = format!("{PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
+    let name = format!("{QUARANTINE_PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
     let folder = unused(disk, dir, &name)?;
     disk.rename(&begun, &folder)?;
     disk.sync_dir(dir).map(|()| folder)
@@ -77,7 +77,7 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        if is_set_aside(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
+        if is_quarantine(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
             // The identity goes last, so that this continues after a crash.
             for name in datadir::QUARANTINED {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
@@ -106,7 +106,7 @@ mod tests {
     fn the_files_of_a_newer_member_are_not_taken_for_second_names() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
-        for (folder, seed) in [(BEGUN, 1), ("", 2)] {
+        for (folder, seed) in [(QUARANTINE_BEGUN, 1), ("", 2)] {
             identity::open(&RealDisk, &dir.join(folder), NodeId(seed), seed).unwrap();
             fs::create_dir_all(dir.join(folder).join("logs/a")).unwrap();
         }
@@ -124,16 +124,22 @@ mod tests {
                 let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
                 identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
             }
-            for folder in
-                [BEGUN, "removed-3/logs", "removed-by-hand", "logs/a", "snapshots/a", "store/a", "restore/a"]
-            {
+            for folder in [
+                QUARANTINE_BEGUN,
+                "removed-3/logs",
+                "removed-by-hand",
+                "logs/a",
+                "snapshots/a",
+                "store/a",
+                "restore/a",
+            ] {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
             fs::write(dir.join(datadir::CONFLICT), "").unwrap();
             fs::write(dir.join(datadir::HISTORY), "").unwrap();
             fs::write(dir.join(datadir::HISTORY_COPY), "").unwrap();
             for name in &datadir::QUARANTINED[..moved] {
-                fs::rename(dir.join(name), dir.join(BEGUN).join(name)).unwrap();
+                fs::rename(dir.join(name), dir.join(QUARANTINE_BEGUN).join(name)).unwrap();
             }
             finish(&RealDisk, dir).unwrap();
             assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);

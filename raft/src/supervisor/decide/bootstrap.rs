@@ -4,7 +4,7 @@
 //! one only if nothing suggests that one exists. A wrong bootstrap is a split brain: clients would write to a second, empty cluster.
 
 use super::split_brain::by_cluster;
-use super::{Founding, LifeCycle, Step, View, Waiting};
+use super::{Bootstrap, LifeCycle, Step, View, Waiting};
 use crate::mutant;
 
 /// How many times as long an empty member waits if the list names only itself.
@@ -23,7 +23,7 @@ impl LifeCycle {
         if self.quiet_rounds < self.rounds_before_bootstrap() && !mutant!("heal-believes-list") {
             return Step::Listen;
         }
-        if self.wishes.founding != Founding::Restore {
+        if self.options.founding != Bootstrap::Restore {
             return Step::Form { is_alone: false };
         }
         if are_all_others_empty(view) && !has_peer_seen_cluster(view) && !self.does_another_restore(view) {
@@ -55,7 +55,7 @@ impl LifeCycle {
         let mut ranked = Vec::new();
         for (cluster, nodes) in by_cluster(&view.sights) {
             let is_replaced = view.sights.iter().any(|peer| peer.replaces(cluster));
-            if self.wishes.allows(cluster) && !is_replaced {
+            if self.options.allows(cluster) && !is_replaced {
                 let strength = (nodes.iter().any(|node| node.has_leader), nodes.len());
                 ranked.push((strength, cluster));
             }
@@ -68,10 +68,10 @@ impl LifeCycle {
 
     /// The operator's settings or an earlier round can show that a cluster exists, although none answers now.
     fn why_no_bootstrap(&self, view: &View) -> Option<Waiting> {
-        if let Some(wanted) = self.wishes.cluster {
+        if let Some(wanted) = self.options.cluster {
             return Some(Waiting::Pinned { wanted, found: view.sights.iter().find_map(|peer| peer.cluster) });
         }
-        if self.wishes.founding == Founding::Never && !mutant!("guard-forms") {
+        if self.options.founding == Bootstrap::Never && !mutant!("guard-forms") {
             return Some(Waiting::NeverForms);
         }
         self.has_seen_cluster.then_some(Waiting::ClusterExists)
@@ -80,28 +80,28 @@ impl LifeCycle {
     /// The member list may have been read while it was being written. If it names only this member, wait longer: an existing cluster
     /// would call, but it backs off from a host that was down.
     pub(super) fn rounds_before_bootstrap(&self) -> u32 {
-        self.wishes.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
+        self.options.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
     }
 
     /// Several members may be told to restore, and would become as many clusters. Only the one at the lowest address does.
     fn does_another_restore(&self, view: &View) -> bool {
-        let own = view.list.get(&self.wishes.name);
+        let own = view.list.get(&self.options.name);
         view.sights.iter().any(|peer| peer.is_recovering && Some(&peer.address) < own)
             && !mutant!("all-restore")
     }
 
     /// A restore takes long. Meanwhile the old volumes may have returned, with writes that the backup lacks.
     fn is_backup_superseded(&self, view: &View) -> bool {
-        self.wishes.founding == Founding::Restore
+        self.options.founding == Bootstrap::Restore
             && (self.has_seen_cluster || has_peer_seen_cluster(view) || self.does_another_restore(view))
     }
 
     /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.
     fn bootstraps_alone(&self) -> bool {
-        match self.wishes.founding {
-            Founding::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
-            Founding::Restore => true,
-            Founding::WithAll | Founding::Never => false,
+        match self.options.founding {
+            Bootstrap::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
+            Bootstrap::Restore => true,
+            Bootstrap::WithAll | Bootstrap::Never => false,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::Sight;
+use super::ProbedPeer;
 use crate::core::{LogId, NodeId};
 use crate::identity::ClusterId;
 
@@ -11,7 +11,7 @@ use crate::identity::ClusterId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
-    /// It [answers](crate::formation::Presence) questions, notes calls, and changes nothing.
+    /// It [answers](crate::formation::ProbeResponder) questions, notes calls, and changes nothing.
     Listen,
     /// It waits without an id until a cluster answers.
     Wait(Waiting),
@@ -184,7 +184,7 @@ pub enum Cause {
 }
 
 impl Conflict {
-    pub(super) fn of(cause: Cause, cluster: u128, nodes: &[&Sight]) -> Self {
+    pub(super) fn of(cause: Cause, cluster: u128, nodes: &[&ProbedPeer]) -> Self {
         Self { cause, cluster, addresses: nodes.iter().map(|it| it.address.clone()).collect() }
     }
 }

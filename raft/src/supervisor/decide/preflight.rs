@@ -6,15 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::{Claim, LifeCycle, Objection, Sight, Step, View};
+use super::{LifeCycle, Objection, ProbedPeer, RecoveryClaim, Step, View};
 use crate::core::NodeId;
 use crate::mutant;
 
 impl LifeCycle {
-    pub(super) fn before_recovery(&mut self, own: &Claim, view: &View) -> Step {
+    pub(super) fn before_recovery(&mut self, own: &RecoveryClaim, view: &View) -> Step {
         let is_other_member =
-            |peer: &&Sight| peer.cluster == Some(own.cluster) && !own.survivors.contains(&peer.id);
-        let members: Vec<&Sight> = view.sights.iter().filter(is_other_member).collect();
+            |peer: &&ProbedPeer| peer.cluster == Some(own.cluster) && !own.survivors.contains(&peer.id);
+        let members: Vec<&ProbedPeer> = view.sights.iter().filter(is_other_member).collect();
         let mut claimants = members.clone();
         claimants.retain(|peer| peer.is_recovering && !mutant!("recover-deaf"));
         self.has_met_claim |= !claimants.is_empty();
@@ -46,7 +46,7 @@ impl LifeCycle {
     }
 
     /// The survivors and those that have answered can elect a leader, so no recovery is needed.
-    fn living_majority(&self, own: &Claim) -> Option<Objection> {
+    fn living_majority(&self, own: &RecoveryClaim) -> Option<Objection> {
         let living = &self.met | &own.survivors;
         let has_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty() || voters.intersection(&living).count() > voters.len() / 2
@@ -61,7 +61,7 @@ impl LifeCycle {
 
     /// A member with a leader proves a majority, even one that this member cannot reach. That counts only in the last round, because
     /// a member still knows its leader for a moment after the majority is lost.
-    fn living_leader(&self, members: &[&Sight]) -> Option<Objection> {
+    fn living_leader(&self, members: &[&ProbedPeer]) -> Option<Objection> {
         let led = members.iter().find(|peer| peer.has_leader)?;
         let counts = self.is_quiet() && !mutant!("recover-counts-ids");
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
@@ -78,13 +78,13 @@ impl LifeCycle {
 }
 
 /// A second recovery of the same cluster would lack the writes since the first.
-fn already_recovered(own: &Claim, view: &View) -> Option<Objection> {
+fn already_recovered(own: &RecoveryClaim, view: &View) -> Option<Objection> {
     let successor = view.sights.iter().find(|peer| peer.replaces(own.cluster))?;
     Some(Objection::Recovered { member: successor.id, address: successor.address.clone() })
 }
 
 /// Of several claimants, the one with the most up-to-date log loses the fewest writes. The lower id breaks a tie.
-fn better_claimant(own: &Claim, claimants: &[&Sight]) -> Option<Objection> {
+fn better_claimant(own: &RecoveryClaim, claimants: &[&ProbedPeer]) -> Option<Objection> {
     let own_rank = (Some(own.last), Reverse(own.survivors.first().copied()));
     let better = claimants.iter().find(|peer| (peer.last, Reverse(Some(peer.id))) > own_rank)?;
     Some(Objection::MoreUpToDate { member: better.id, address: better.address.clone() })

@@ -12,22 +12,22 @@ pub type List = BTreeMap<String, String>;
 /// What the operator has set.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub struct Wishes {
+pub struct StartOptions {
     /// The member's name in the list.
     pub name: String,
     /// Which cluster it may form.
-    pub founding: Founding,
+    pub founding: Bootstrap,
     /// If set, it only belongs to this cluster or to one that was recovered from it.
     pub cluster: Option<u128>,
     /// For how many rounds it listens before it forms or recovers a cluster. That must be longer than a member pauses between two calls.
     pub quiet_rounds: u32,
 }
 
-impl Wishes {
+impl StartOptions {
     /// It forms a cluster with all listed members, after six rounds.
     #[must_use]
     pub const fn new(name: String) -> Self {
-        Self { name, founding: Founding::WithAll, cluster: None, quiet_rounds: 6 }
+        Self { name, founding: Bootstrap::WithAll, cluster: None, quiet_rounds: 6 }
     }
 
     pub(super) fn allows(&self, cluster: u128) -> bool {
@@ -38,7 +38,7 @@ impl Wishes {
 /// Which cluster a member without one forms if none answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Founding {
+pub enum Bootstrap {
     /// One of all listed members.
     WithAll,
     /// The same, but with a backup on its disk one of itself alone.
@@ -54,11 +54,11 @@ pub enum Founding {
 #[non_exhaustive]
 pub struct View {
     /// Its own disk.
-    pub own: Own,
+    pub own: LocalState,
     /// The operator's list. For a recovery: any names for the addresses that it asks.
     pub list: List,
     /// The nodes that have answered at other addresses than its own.
-    pub sights: Vec<Sight>,
+    pub sights: Vec<ProbedPeer>,
     /// Whether a member of some cluster has tried to reach a member at its address.
     pub is_called: bool,
 }
@@ -66,7 +66,7 @@ pub struct View {
 impl View {
     /// Nobody has called.
     #[must_use]
-    pub const fn new(own: Own, list: List, sights: Vec<Sight>) -> Self {
+    pub const fn new(own: LocalState, list: List, sights: Vec<ProbedPeer>) -> Self {
         Self { own, list, sights, is_called: false }
     }
 }
@@ -74,21 +74,21 @@ impl View {
 /// What is on a member's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Own {
+pub enum LocalState {
     /// Nothing that it has promised.
     Empty,
     /// A restored backup, and no cluster yet.
     Backup,
     /// The data of a member.
-    Member(Standing),
+    Member(MemberState),
     /// The data of one or more members, from which the operator wants a new cluster.
-    Recovering(Claim),
+    Recovering(RecoveryClaim),
 }
 
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Standing {
+pub struct MemberState {
     /// Its cluster.
     pub cluster: u128,
     /// The cluster from which that was recovered, if that is known.
@@ -99,7 +99,7 @@ pub struct Standing {
     pub voters: usize,
     /// Whether it has run in this cluster.
     pub has_run: bool,
-    /// The [addresses](super::Hold::addresses) of its hold, if it has one.
+    /// The [addresses](crate::datadir::HaltMarker::addresses) of its hold, if it has one.
     pub hold: Option<Vec<String>>,
     /// Whether it runs.
     pub phase: Phase,
@@ -127,7 +127,7 @@ pub enum Phase {
 /// What a recovery would be made of.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Claim {
+pub struct RecoveryClaim {
     /// The cluster that it replaces.
     pub cluster: u128,
     /// The members whose data it has.
@@ -152,7 +152,7 @@ pub struct Parent {
 /// The node at another address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Sight {
+pub struct ProbedPeer {
     /// That address.
     pub address: String,
     /// Its id.
@@ -185,7 +185,7 @@ pub struct Sight {
     pub last: Option<LogId>,
 }
 
-impl Sight {
+impl ProbedPeer {
     /// A node that has told nothing else.
     #[must_use]
     pub const fn new(address: String, id: NodeId, cluster: Option<u128>) -> Self {

@@ -2,7 +2,7 @@
 //! stops (`docs/adr/0022`).
 //!
 //! [`LifeCycle`] does no I/O. Its caller shows it a [`View`] once per round, and carries out the [`Step`] that it gets. A view has the
-//! member's own disk, the operator's list, and what the listed addresses [answer](crate::formation::Inquirer::look).
+//! member's own disk, the operator's list, and what the listed addresses [answer](crate::formation::Prober::look).
 //!
 //! # Rules
 //!
@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | a restored backup | `bootstrap` | It never joins. It bootstraps, unless it has restored by itself and a cluster has appeared. |
 //! | an empty disk | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
-//! | data | `with_data` | It quarantines its files only if a cluster has all of its writes. Once halted ([`Hold`]), it stays so. |
+//! | data | `with_data` | It quarantines its files only if a cluster has all of its writes. Once halted ([`HaltMarker`]), it stays so. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster stops. |
 //! | an order to recover | `preflight` | It is refused beside a majority. Of several such members, the most up-to-date goes on. |
 //!
@@ -23,7 +23,6 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod bootstrap;
-mod hold;
 mod members;
 mod preflight;
 mod split_brain;
@@ -34,16 +33,16 @@ mod with_data;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use crate::history::{HISTORY_FILE, Outline};
-pub use hold::{HOLD_FILE, Hold};
 pub use members::{Naming, Situation};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
-pub use view::{Claim, Founding, List, Own, Parent, Phase, Sight, Standing, View, Wishes};
+pub use view::{
+    Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
+};
 
 /// The decisions of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LifeCycle {
-    wishes: Wishes,
+    options: StartOptions,
     /// The list of the last round.
     list: List,
     /// The rounds in a row with that list, and without another member that is about to recover.
@@ -58,9 +57,9 @@ pub struct LifeCycle {
 impl LifeCycle {
     /// It has seen nothing yet.
     #[must_use]
-    pub const fn new(wishes: Wishes) -> Self {
+    pub const fn new(options: StartOptions) -> Self {
         Self {
-            wishes,
+            options,
             list: List::new(),
             quiet_rounds: 0,
             has_seen_cluster: false,
@@ -70,8 +69,8 @@ impl LifeCycle {
     }
 
     /// What the operator has set.
-    pub const fn wishes(&mut self) -> &mut Wishes {
-        &mut self.wishes
+    pub const fn wishes(&mut self) -> &mut StartOptions {
+        &mut self.options
     }
 
     /// Decides one round.
@@ -83,14 +82,16 @@ impl LifeCycle {
             self.quiet_rounds = 0;
         }
         match &view.own {
-            Own::Empty | Own::Backup if !view.list.contains_key(&self.wishes.name) => Step::Exit,
-            Own::Empty => self.when_empty(view),
-            Own::Backup => self.with_backup(view),
-            Own::Member(standing) => {
-                self.has_seen_cluster = true;
-                self.with_data(standing, view)
+            LocalState::Empty | LocalState::Backup if !view.list.contains_key(&self.options.name) => {
+                Step::Exit
             }
-            Own::Recovering(claim) => self.before_recovery(claim, view),
+            LocalState::Empty => self.when_empty(view),
+            LocalState::Backup => self.with_backup(view),
+            LocalState::Member(member) => {
+                self.has_seen_cluster = true;
+                self.with_data(member, view)
+            }
+            LocalState::Recovering(claim) => self.before_recovery(claim, view),
         }
     }
 
@@ -101,7 +102,7 @@ impl LifeCycle {
     }
 
     fn is_quiet(&self) -> bool {
-        self.quiet_rounds >= self.wishes.quiet_rounds
+        self.quiet_rounds >= self.options.quiet_rounds
     }
 }
 
@@ -111,21 +112,25 @@ mod tests {
     use crate::lineage::successor;
 
     /// The step of the member `a` that sees this at `b` and `c`.
-    fn step(own: Standing, others: &[Sight]) -> Step {
+    fn step(own: MemberState, others: &[ProbedPeer]) -> Step {
         let list = ["a", "b", "c"].map(|name| (name.to_owned(), name.to_owned())).into();
-        let named = |(sight, at): (&Sight, &str)| Sight {
+        let named = |(peer, at): (&ProbedPeer, &str)| ProbedPeer {
             address: at.to_owned(),
             has_listed_name: true,
-            ..sight.clone()
+            ..peer.clone()
         };
         let sights = others.iter().zip(["b", "c"]).map(named).collect();
-        LifeCycle::new(Wishes::new("a".to_owned())).step(&View::new(Own::Member(own), list, sights))
+        LifeCycle::new(StartOptions::new("a".to_owned())).step(&View::new(
+            LocalState::Member(own),
+            list,
+            sights,
+        ))
     }
 
     #[test]
     fn a_recovery_does_not_start_beside_a_majority_of_an_old_release() {
-        let own = Standing { cluster: successor(7, 1), parent: Some(7), ..Standing::default() };
-        let old = Sight { is_old: true, ..Sight::new(String::new(), NodeId(2), Some(7)) };
+        let own = MemberState { cluster: successor(7, 1), parent: Some(7), ..MemberState::default() };
+        let old = ProbedPeer { is_old: true, ..ProbedPeer::new(String::new(), NodeId(2), Some(7)) };
         assert_eq!(step(own.clone(), std::slice::from_ref(&old)), Step::Serve);
         assert!(matches!(step(own, &[old.clone(), old]), Step::Stop(Conflict { cause: Cause::NotLost, .. })));
     }
@@ -134,10 +139,13 @@ mod tests {
     fn of_two_members_that_have_restored_a_backup_one_forms_a_cluster() {
         let forms = |own: &str, other: &str| {
             let list = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
-            let sight = Sight { is_recovering: true, ..Sight::new(other.to_owned(), NodeId(0), None) };
-            let view = View::new(Own::Backup, list, vec![sight]);
-            let mut life_cycle =
-                LifeCycle::new(Wishes { founding: Founding::Restore, ..Wishes::new(own.to_owned()) });
+            let peer =
+                ProbedPeer { is_recovering: true, ..ProbedPeer::new(other.to_owned(), NodeId(0), None) };
+            let view = View::new(LocalState::Backup, list, vec![peer]);
+            let mut life_cycle = LifeCycle::new(StartOptions {
+                founding: Bootstrap::Restore,
+                ..StartOptions::new(own.to_owned())
+            });
             (0..20).any(|_| life_cycle.step(&view) == Step::Form { is_alone: true })
         };
         assert!(forms("a", "b") && !forms("b", "a"));
@@ -146,11 +154,15 @@ mod tests {
     #[test]
     fn a_recovery_counts_a_member_that_has_given_way_and_is_starting() {
         let voters = [(1..=3).map(NodeId).collect(), BTreeSet::new()];
-        let own =
-            Own::Recovering(Claim { cluster: 7, survivors: [NodeId(1)].into(), voters, ..Claim::default() });
-        let other = Sight { is_recovering: true, ..Sight::new("b".to_owned(), NodeId(2), Some(7)) };
+        let own = LocalState::Recovering(RecoveryClaim {
+            cluster: 7,
+            survivors: [NodeId(1)].into(),
+            voters,
+            ..RecoveryClaim::default()
+        });
+        let other = ProbedPeer { is_recovering: true, ..ProbedPeer::new("b".to_owned(), NodeId(2), Some(7)) };
         let view = |sights| View::new(own.clone(), [("b".to_owned(), "b".to_owned())].into(), sights);
-        let mut life_cycle = LifeCycle::new(Wishes::new(String::new()));
+        let mut life_cycle = LifeCycle::new(StartOptions::new(String::new()));
         assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
         let step = (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen);
         assert!(matches!(step, Some(Step::Refuse { is_shared: true, .. })), "{step:?}");
@@ -159,19 +171,24 @@ mod tests {
     #[test]
     fn an_old_volume_is_not_recovered_beside_members_whose_ids_it_does_not_know() {
         let voters = [(1..=3).map(NodeId).collect(), BTreeSet::new()];
-        let claim = Claim {
+        let claim = RecoveryClaim {
             cluster: 7,
             survivors: [NodeId(1)].into(),
             voters,
             learners: [NodeId(4)].into(),
-            ..Claim::default()
+            ..RecoveryClaim::default()
         };
         let step = |others: &[(u64, bool)]| {
-            let sight =
-                |&(id, has_leader)| Sight { has_leader, ..Sight::new(String::new(), NodeId(id), Some(7)) };
-            let view =
-                View::new(Own::Recovering(claim.clone()), List::new(), others.iter().map(sight).collect());
-            LifeCycle::new(Wishes { quiet_rounds: 0, ..Wishes::new(String::new()) }).step(&view)
+            let peer = |&(id, has_leader)| ProbedPeer {
+                has_leader,
+                ..ProbedPeer::new(String::new(), NodeId(id), Some(7))
+            };
+            let view = View::new(
+                LocalState::Recovering(claim.clone()),
+                List::new(),
+                others.iter().map(peer).collect(),
+            );
+            LifeCycle::new(StartOptions { quiet_rounds: 0, ..StartOptions::new(String::new()) }).step(&view)
         };
         assert!(matches!(
             step(&[(5, false), (6, false)]),
@@ -184,21 +201,29 @@ mod tests {
     #[test]
     fn a_restored_backup_forms_no_cluster_beside_one_that_answers() {
         let list: List = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
-        let wishes = Wishes { founding: Founding::Restore, quiet_rounds: 0, ..Wishes::new("a".to_owned()) };
+        let options = StartOptions {
+            founding: Bootstrap::Restore,
+            quiet_rounds: 0,
+            ..StartOptions::new("a".to_owned())
+        };
         for (cluster, expected) in [(Some(7), Step::Listen), (None, Step::Form { is_alone: true })] {
-            let view =
-                View::new(Own::Backup, list.clone(), vec![Sight::new("b".to_owned(), NodeId(2), cluster)]);
-            assert_eq!(LifeCycle::new(wishes.clone()).step(&view), expected);
+            let view = View::new(
+                LocalState::Backup,
+                list.clone(),
+                vec![ProbedPeer::new("b".to_owned(), NodeId(2), cluster)],
+            );
+            assert_eq!(LifeCycle::new(options.clone()).step(&view), expected);
         }
     }
 
     #[test]
     fn a_stray_member_stops_no_larger_cluster_whose_other_member_restarts() {
-        let own = Standing { cluster: 7, phase: Phase::Running { has_leader: true }, ..Standing::default() };
-        let stray = [Sight { has_leader: true, ..Sight::new(String::new(), NodeId(1), Some(9)) }];
-        assert_eq!(step(Standing { voters: 3, ..own.clone() }, &stray), Step::Serve);
-        assert!(matches!(step(Standing { voters: 1, ..own.clone() }, &stray), Step::Stop(_)));
-        let lonely = Standing { voters: 3, phase: Phase::Running { has_leader: false }, ..own };
+        let own =
+            MemberState { cluster: 7, phase: Phase::Running { has_leader: true }, ..MemberState::default() };
+        let stray = [ProbedPeer { has_leader: true, ..ProbedPeer::new(String::new(), NodeId(1), Some(9)) }];
+        assert_eq!(step(MemberState { voters: 3, ..own.clone() }, &stray), Step::Serve);
+        assert!(matches!(step(MemberState { voters: 1, ..own.clone() }, &stray), Step::Stop(_)));
+        let lonely = MemberState { voters: 3, phase: Phase::Running { has_leader: false }, ..own };
         assert_eq!(step(lonely.clone(), &stray), Step::Serve);
         assert!(matches!(step(lonely, &[stray[0].clone(), stray[0].clone()]), Step::Stop(_)));
     }

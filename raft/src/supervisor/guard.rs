@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::Healer;
 use super::HealingError;
 use crate::identity::Identity;
-use crate::lifecycle::{List, Naming, Phase, Sight, Step};
 use crate::lineage::{self, supersedes};
 use crate::node::{Environment, NodeOptions, RaftHandle, StopReason};
 use crate::recovery::Recoverable;
+use crate::supervisor::decide::{List, Naming, Phase, ProbedPeer, Step};
 
 /// Keeps a member without self-healing from taking a recovery for a removal, and a recovery from stopping a cluster that works.
 pub struct Guard<D>(Healer<D>);
@@ -42,9 +42,7 @@ impl<D: Recoverable> Guard<D> {
             let list = healer.list().await?;
             let mut view = healer.view(list, Phase::Starting, Vec::new()).await?;
             if identity.log_created {
-                view.sights
-                    .iter_mut()
-                    .for_each(|sight| sight.has_listed_name &= is_related(&identity, sight));
+                view.sights.iter_mut().for_each(|peer| peer.has_listed_name &= is_related(&identity, peer));
             }
             self.carry_out(&healer.decide(&view)).await?;
         }
@@ -64,7 +62,7 @@ impl<D: Recoverable> Guard<D> {
             else {
                 return std::future::pending().await;
             };
-            self.0.must_leave(raft, |sight, _| is_related(&identity, sight)).await;
+            self.0.must_leave(raft, |peer, _| is_related(&identity, peer)).await;
         };
         tokio::select! {
             biased;
@@ -98,7 +96,7 @@ fn is_recovered(identity: &Identity) -> bool {
 }
 
 /// The addresses in the flags may be old, and belong to an unrelated cluster by now.
-fn is_related(identity: &Identity, sight: &Sight) -> bool {
-    let clusters = identity.cluster.as_ref().zip(sight.cluster);
+fn is_related(identity: &Identity, peer: &ProbedPeer) -> bool {
+    let clusters = identity.cluster.as_ref().zip(peer.cluster);
     clusters.is_some_and(|(own, its)| supersedes(own.cluster, its) || supersedes(its, own.cluster))
 }

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use crate::clock::SharedClock;
 use crate::core::NodeId;
 use crate::identity::Identity;
-use crate::lifecycle::{Parent, Sight};
 use crate::lineage;
 use crate::net::SharedNet;
+use crate::supervisor::decide::{Parent, ProbedPeer};
 use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
 use crate::transport::{Found, PeerOptions, Probe, find};
@@ -31,13 +31,13 @@ pub enum Recognition {
 
 /// Asks nodes at their addresses for peers.
 #[derive(Clone)]
-pub struct Inquirer {
+pub struct Prober {
     pub(super) clock: SharedClock,
     pub(super) net: SharedNet,
     pub(super) options: PeerOptions,
 }
 
-impl Inquirer {
+impl Prober {
     /// Each question ends after the timeouts in `options`.
     #[must_use]
     pub const fn new(clock: SharedClock, net: SharedNet, options: PeerOptions) -> Self {
@@ -89,7 +89,7 @@ impl Inquirer {
         }
     }
 
-    /// Asks the node at `address` all that a [life cycle](crate::lifecycle) needs, and returns its context too. `own` is the identity
+    /// Asks the node at `address` all that a [life cycle](crate::supervisor::decide) needs, and returns its context too. `own` is the identity
     /// of the member that looks, if it has one, with its address. The caller compares names and writes.
     ///
     /// # Errors
@@ -98,24 +98,27 @@ impl Inquirer {
         &self,
         address: &str,
         own: Option<(&Identity, &str)>,
-    ) -> Result<(Sight, Bytes), String> {
+    ) -> Result<(ProbedPeer, Bytes), String> {
         let ours = own.and_then(|(identity, _)| Some(identity.cluster.as_ref()?.cluster));
         // Release 0.2.0 cannot tell more than a probe. Only a second failure shows that the node has not just restarted.
         let mut is_last = false;
         loop {
             let Probe { member: id, cluster, empty, joining, context, .. } = self.identify(address).await?;
             let is_recovering = joining && cluster.is_some();
-            let mut sight =
-                Sight { is_empty: empty, is_recovering, ..Sight::new(address.to_owned(), id, cluster) };
+            let mut peer = ProbedPeer {
+                is_empty: empty,
+                is_recovering,
+                ..ProbedPeer::new(address.to_owned(), id, cluster)
+            };
             if cluster.is_none() {
-                return Ok((sight, context));
+                return Ok((peer, context));
             }
             if let Some(own) = own.filter(|_| cluster == ours) {
                 // A cluster that has just been recovered there would say the same.
-                sight.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
+                peer.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
                     && self.identify(address).await?.cluster == ours;
-                if !sight.says_removed {
-                    return Ok((sight, context));
+                if !peer.says_removed {
+                    return Ok((peer, context));
                 }
             }
             match self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await {
@@ -124,9 +127,9 @@ impl Inquirer {
                 {
                     let origin = lineage::parent(&record).zip(record.origin);
                     let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
-                    return Ok((Sight { has_leader, parent, last, outline, ..sight }, context));
+                    return Ok((ProbedPeer { has_leader, parent, last, outline, ..peer }, context));
                 }
-                _ if is_last => return Ok((Sight { is_old: true, ..sight }, context)),
+                _ if is_last => return Ok((ProbedPeer { is_old: true, ..peer }, context)),
                 _ => is_last = true,
             }
         }

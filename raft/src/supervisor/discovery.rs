@@ -13,11 +13,11 @@ use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, HealingError, ListError, PAN
 use crate::blocking::run_on;
 use crate::clock::{self, Monotonic};
 use crate::core::{Member, NodeId, SplitMix64};
-use crate::formation::{FormationError, NO_ID, Presence, Recognition};
+use crate::formation::{FormationError, NO_ID, ProbeResponder, Recognition};
 use crate::identity::{Identity, IdentityError};
-use crate::lifecycle::{Founding, List, Own, Phase, Step, View};
 use crate::node::{NodeOptions, StartError};
 use crate::recovery::Recoverable;
+use crate::supervisor::decide::{Bootstrap, List, LocalState, Phase, Step, View};
 
 /// The time between two log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -114,8 +114,8 @@ pub(super) async fn start<D: Recoverable, N, E: StartFailure, F: Future<Output =
     options: &NodeOptions,
     start: impl Fn(NodeOptions) -> F,
 ) -> Result<N, E> {
-    let mut seeker = Seeker { healer, listen: &options.listen, logged: None, has_list: false };
-    let (mut role, mut listen_failures) = (seeker.first_role().await?, 0);
+    let mut discovery = Discovery { healer, listen: &options.listen, logged: None, has_list: false };
+    let (mut role, mut listen_failures) = (discovery.first_role().await?, 0);
     loop {
         let mut options = role.options(options.clone());
         // The seed must differ between starts.
@@ -126,7 +126,7 @@ pub(super) async fn start<D: Recoverable, N, E: StartFailure, F: Future<Output =
                 Ok(node) => return Ok(node),
                 Err(error) => Err(error),
             },
-            () = Box::pin(seeker.outgrows(&role)) => Ok(()),
+            () = Box::pin(discovery.outgrows(&role)) => Ok(()),
         };
         let pause = match ended {
             Ok(()) => {
@@ -145,7 +145,7 @@ pub(super) async fn start<D: Recoverable, N, E: StartFailure, F: Future<Output =
             Err(error) => return Err(error),
         };
         clock::sleep(&*healer.clock, pause).await;
-        role = seeker.first_role().await?;
+        role = discovery.first_role().await?;
     }
 }
 
@@ -159,7 +159,7 @@ const fn is_wrong_role(error: &StartError) -> bool {
     )
 }
 
-struct Seeker<'a, D> {
+struct Discovery<'a, D> {
     healer: &'a Healer<D>,
     listen: &'a str,
     logged: Option<(String, Monotonic)>,
@@ -167,13 +167,13 @@ struct Seeker<'a, D> {
     has_list: bool,
 }
 
-impl<D: Recoverable> Seeker<'_, D> {
+impl<D: Recoverable> Discovery<'_, D> {
     /// Carries out the steps that need no node, until one does.
     async fn first_role(&mut self) -> Result<Role, HealingError> {
-        let (healer, mut presence, mut listen_failures) = (self.healer, None::<Presence>, 0);
+        let (healer, mut responder, mut listen_failures) = (self.healer, None::<ProbeResponder>, 0);
         let mut held_rounds = 0;
         loop {
-            let (step, view) = self.round(presence.as_ref().is_some_and(Presence::is_called)).await?;
+            let (step, view) = self.round(responder.as_ref().is_some_and(ProbeResponder::is_called)).await?;
             if step == Step::Stay && held_rounds < HELD_ROUNDS_MAX {
                 held_rounds += 1;
                 clock::sleep(&*healer.clock, PAUSE).await;
@@ -181,30 +181,30 @@ impl<D: Recoverable> Seeker<'_, D> {
             }
             healer.change_files(&step).await?;
             if let Some(role) = self.role(&step, &view).await? {
-                let restores = lock(&healer.life_cycle).wishes().founding == Founding::Restore;
+                let restores = lock(&healer.life_cycle).wishes().founding == Bootstrap::Restore;
                 // A recovered member must serve alone, also if the option to restore was left on.
-                let is_recovered = matches!(&view.own, Own::Member(standing) if standing.parent.is_some());
+                let is_recovered = matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
                 healer.voter_target.reset(&view.list, restores && !is_recovered);
-                if presence.take().is_some() {
+                if responder.take().is_some() {
                     clock::sleep(&*healer.clock, PAUSE / 10).await;
                 }
                 return Ok(role);
             }
             let is_superseded = self.is_backup_superseded(&view);
-            if is_superseded && let Some(presence) = &presence {
-                presence.set_context(HAS_SEEN_CLUSTER.into());
+            if is_superseded && let Some(responder) = &responder {
+                responder.set_context(HAS_SEEN_CLUSTER.into());
             }
             match step {
                 Step::SetAside => continue,
                 Step::Restore => self.restore().await?,
-                _ if presence.is_none() => match self.presence(is_superseded).await {
+                _ if responder.is_none() => match self.responder(is_superseded).await {
                     Err(StartError::Listen { .. }) if listen_failures < LISTEN_FAILURES_MAX => {
                         listen_failures += 1
                     }
-                    begun => presence = Some(begun?),
+                    begun => responder = Some(begun?),
                 },
                 Step::Exit => self.log(&self.unlisted().to_string()),
-                _ if view.own == Own::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => self.log(
+                _ if view.own == LocalState::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => self.log(
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
                      To go on with the backup, stop the others and move their files elsewhere",
                 ),
@@ -292,16 +292,16 @@ impl<D: Recoverable> Seeker<'_, D> {
     /// member must do so either.
     fn is_backup_superseded(&self, view: &View) -> bool {
         let mut life_cycle = lock(&self.healer.life_cycle);
-        view.own == Own::Backup
-            && life_cycle.wishes().founding == Founding::Restore
+        view.own == LocalState::Backup
+            && life_cycle.wishes().founding == Bootstrap::Restore
             && life_cycle.has_seen_cluster()
     }
 
-    async fn presence(&self, is_superseded: bool) -> Result<Presence, StartError> {
-        let Healer { inquirer, name, .. } = self.healer;
+    async fn responder(&self, is_superseded: bool) -> Result<ProbeResponder, StartError> {
+        let Healer { prober, name, .. } = self.healer;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.healer.identity().await?.unwrap_or(new);
-        let restores = lock(&self.healer.life_cycle).wishes().founding == Founding::Restore;
+        let restores = lock(&self.healer.life_cycle).wishes().founding == Bootstrap::Restore;
         let context = if is_superseded {
             HAS_SEEN_CLUSTER.into()
         } else if restores {
@@ -309,7 +309,7 @@ impl<D: Recoverable> Seeker<'_, D> {
         } else {
             (self.healer.naming.write)(name)
         };
-        let begun = Presence::begin(inquirer, self.listen, identity, context).await;
+        let begun = ProbeResponder::begin(prober, self.listen, identity, context).await;
         begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
     }
 
@@ -332,7 +332,7 @@ impl<D: Recoverable> Seeker<'_, D> {
         }
         let before = founders.keys().take_while(|name| **name != self.healer.name).count();
         Role {
-            kind: if view.own == Own::Backup { Kind::Restored } else { Kind::Founder },
+            kind: if view.own == LocalState::Backup { Kind::Restored } else { Kind::Founder },
             id: NodeId(before as u64 + 1),
             addresses: (1..).map(NodeId).zip(founders.into_values()).collect(),
             waits_for: format!(
@@ -354,7 +354,7 @@ impl<D: Recoverable> Seeker<'_, D> {
 
     /// Takes the id that the cluster has at this node's address, unless that is the id of its former self.
     async fn joiner(&self, view: &View, cluster: u128) -> Result<Role, StartError> {
-        let Healer { inquirer, name, .. } = self.healer;
+        let Healer { prober, name, .. } = self.healer;
         let own = view.list.get(name).map_or("", String::as_str);
         let waits_for = format!(
             "the cluster exists: waiting until its leader has added {name} at {own}; the leader must have self-healing on and \
@@ -362,15 +362,15 @@ impl<D: Recoverable> Seeker<'_, D> {
              cluster must be recovered{}",
             self.silent(view)
         );
-        let members = || view.sights.iter().filter(|sight| sight.cluster == Some(cluster));
-        let found = join_all(members().map(|sight| inquirer.find(&sight.address, own))).await;
+        let members = || view.sights.iter().filter(|peer| peer.cluster == Some(cluster));
+        let found = join_all(members().map(|peer| prober.find(&peer.address, own))).await;
         let found: Vec<_> =
-            members().zip(found).filter_map(|(sight, found)| Some((found.ok()?, sight))).collect();
+            members().zip(found).filter_map(|(peer, found)| Some((found.ok()?, peer))).collect();
         if found.is_empty() {
             return Ok(Role { kind: Kind::Early, ..self.without_id(&view.list, waits_for) });
         }
         let mut addresses: BTreeMap<NodeId, String> =
-            found.iter().map(|(it, sight)| (it.by, sight.address.clone())).collect();
+            found.iter().map(|(it, peer)| (it.by, peer.address.clone())).collect();
         let (mut id, mut is_added) = (NO_ID, false);
         // A member that is behind may still have the id of a former self.
         if let Some(member) =
@@ -378,7 +378,7 @@ impl<D: Recoverable> Seeker<'_, D> {
         {
             let incarnation = self.healer.identity().await?.map_or(0, |identity| identity.incarnation);
             let identity = Identity { member, incarnation, cluster: None, log_created: false };
-            let asked = addresses.iter().map(|(by, at)| inquirer.recognition((*by, at), (&identity, own)));
+            let asked = addresses.iter().map(|(by, at)| prober.recognition((*by, at), (&identity, own)));
             let answers: Vec<Recognition> = join_all(asked).await.into_iter().flatten().collect();
             let is_free = |answer: &Recognition| matches!(answer, Recognition::Member | Recognition::Unknown);
             if !answers.is_empty() && answers.iter().all(is_free) {
@@ -392,7 +392,7 @@ impl<D: Recoverable> Seeker<'_, D> {
     /// Names the listed nodes that do not answer.
     fn silent(&self, view: &View) -> String {
         let is_silent = |(name, address): &(&String, &String)| {
-            **name != self.healer.name && view.sights.iter().all(|sight| sight.address != **address)
+            **name != self.healer.name && view.sights.iter().all(|peer| peer.address != **address)
         };
         let lines =
             view.list.iter().filter(is_silent).map(|(name, at)| format!("; {name} does not answer at {at}"));

@@ -3,7 +3,7 @@
 //! An empty disk is a new identity (rule 15), so a member that lost its disk cannot return under its id. It can return under
 //! its *name*:
 //!
-//! 1. The empty node asks the listed addresses. If a cluster answers, it waits without an id (`seeker`).
+//! 1. The empty node asks the listed addresses. If a cluster answers, it waits without an id (`discovery`).
 //! 2. The leader contacts each listed name that has no answering member. It adds the waiting node as a learner with a new id
 //!    (`reconcile`).
 //! 3. The node asks which id its address has, and joins.
@@ -14,20 +14,22 @@
 //!
 //! A member is not ready while its cluster still grows to the list (`growth`).
 //!
-//! [`crate::lifecycle`] makes all decisions. These files ask what it needs to know (`look`), and carry them out. The store and
+//! [`crate::supervisor::decide`] makes all decisions. These files ask what it needs to know (`look`), and carry them out. The store and
 //! [`machine`](crate::machine) both run their nodes through a [`Healer`], or without self-healing through a [`Guard`].
 //!
 //! No node can ask to be added: the leader dials only addresses from its own list. And safety does not depend on the list,
 //! because every step is an ordinary membership change, and a cluster [forms](crate::formation) only of all listed nodes.
 
+pub(crate) mod containment;
+pub mod decide;
+mod discovery;
 mod error;
 pub(crate) mod growth;
 mod guard;
-mod look;
-pub(crate) mod old_folders;
+mod preflight;
+mod probe;
+mod quarantine;
 mod reconcile;
-mod seeker;
-mod set_aside;
 
 use std::convert::Infallible;
 use std::io;
@@ -39,21 +41,22 @@ use crate::address::overlap;
 use crate::blocking::{Worker, run_on};
 use crate::clock::{self, SharedClock};
 use crate::core::NodeId;
+use crate::datadir::HaltMarker;
 use crate::disk::Disk;
-use crate::formation::Inquirer;
+use crate::formation::Prober;
 use crate::identity::{self, Identity};
-use crate::lifecycle::{
-    Cause, Conflict, Founding, Hold, LifeCycle, List, Naming, Own, Phase, Sight, Step, Wishes,
-};
 use crate::node::{Environment, Membership, NodeOptions, RaftHandle, StartError, StopReason};
 use crate::recovery::Recoverable;
+use crate::supervisor::decide::{
+    Bootstrap, Cause, Conflict, LifeCycle, List, LocalState, Naming, Phase, ProbedPeer, StartOptions, Step,
+};
 use crate::transport::Reach;
+pub use discovery::StartFailure;
 pub use error::{HealingError, ListError};
 use growth::VoterTarget;
 pub use guard::Guard;
-pub use old_folders::is_set_aside;
+pub use preflight::Preflight;
 pub use reconcile::{Leader, next_id};
-pub use seeker::StartFailure;
 
 /// The time between two rounds of a member that does not run yet.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -83,7 +86,7 @@ pub struct Healer<D> {
     tick: Duration,
     election_timeout_ticks: u32,
     worker: Arc<dyn Worker>,
-    inquirer: Inquirer,
+    prober: Prober,
     life_cycle: Mutex<LifeCycle>,
     restore: Option<RestoreBackup>,
     voter_target: Arc<VoterTarget>,
@@ -108,12 +111,12 @@ impl<D: Recoverable> Healer<D> {
     ) -> Self {
         let Environment { clock, net, blocking, .. } = environment.clone();
         Self {
-            life_cycle: Mutex::new(LifeCycle::new(Wishes::new(name.clone()))),
+            life_cycle: Mutex::new(LifeCycle::new(StartOptions::new(name.clone()))),
             name,
             naming,
             list,
             dir,
-            inquirer: Inquirer::new(Arc::clone(&clock), net, options.peer.clone()),
+            prober: Prober::new(Arc::clone(&clock), net, options.peer.clone()),
             clock,
             tick: options.tick,
             election_timeout_ticks: options.core.election_timeout_ticks,
@@ -126,7 +129,7 @@ impl<D: Recoverable> Healer<D> {
 
     /// Says which cluster the node may form, and to which one it must belong.
     #[must_use]
-    pub fn founding(self, founding: Founding, cluster: Option<u128>) -> Self {
+    pub fn founding(self, founding: Bootstrap, cluster: Option<u128>) -> Self {
         {
             let mut life_cycle = lock(&self.life_cycle);
             (life_cycle.wishes().founding, life_cycle.wishes().cluster) = (founding, cluster);
@@ -134,7 +137,7 @@ impl<D: Recoverable> Healer<D> {
         self
     }
 
-    /// Says how the node restores its backup, with [`Founding::Restore`].
+    /// Says how the node restores its backup, with [`Bootstrap::Restore`].
     #[must_use]
     pub fn restoring(self, restore: RestoreBackup) -> Self {
         Self { restore: Some(restore), ..self }
@@ -152,20 +155,20 @@ impl<D: Recoverable> Healer<D> {
         options: &NodeOptions,
         start: impl Fn(NodeOptions) -> F,
     ) -> Result<N, E> {
-        if let founding @ (Founding::WithAll | Founding::Alone) =
+        if let founding @ (Bootstrap::WithAll | Bootstrap::Alone) =
             &mut lock(&self.life_cycle).wishes().founding
             && options.join
         {
-            *founding = Founding::Never;
+            *founding = Bootstrap::Never;
         }
         if !crate::mutant!("set-aside-unfinished") {
-            self.on_disk(set_aside::finish).await?;
+            self.on_disk(quarantine::finish).await?;
         }
         if self.identity().await?.is_none() {
             // Otherwise the node would ask for a new id, and the cluster would give up its member.
             self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
         }
-        Box::pin(seeker::start(self, options, start)).await
+        Box::pin(discovery::start(self, options, start)).await
     }
 
     /// Waits for `stopped`. Meanwhile the node heals its cluster whenever it leads. It also counts as removed if it must not run
@@ -241,7 +244,7 @@ impl<D: Recoverable> Healer<D> {
     async fn must_leave<R: Send + 'static>(
         &self,
         raft: &RaftHandle<R>,
-        is_rival: impl Fn(&Sight, bool) -> bool,
+        is_rival: impl Fn(&ProbedPeer, bool) -> bool,
     ) {
         // A single voter serves at once. Of two that start together, the later one finds the other now.
         let mut is_due = raft.membership().borrow().configuration.voters.len() == 1;
@@ -268,8 +271,8 @@ impl<D: Recoverable> Healer<D> {
             let Ok(mut view) = self.view(list, Phase::Running { has_leader }, others).await else {
                 continue;
             };
-            if let Own::Member(standing) = &mut view.own {
-                standing.voters = configuration.voters.len();
+            if let LocalState::Member(member) = &mut view.own {
+                member.voters = configuration.voters.len();
             }
             // The list of another cluster may have the same names.
             view.sights.iter_mut().for_each(|it| it.has_listed_name &= is_rival(it, is_own_list));
@@ -296,7 +299,7 @@ impl<D: Recoverable> Healer<D> {
         match step {
             Step::SetAside => {
                 crate::sometimes!("healing/set-aside");
-                let folder = self.on_disk(set_aside::begin).await?;
+                let folder = self.on_disk(quarantine::begin).await?;
                 tracing::warn!(
                     "{} was removed from the cluster, so it joins as a new member; the cluster has all of its writes, and its old \
                      files are in {}: keep them until it votes again, unless it lacks the disk space to catch up",
@@ -309,7 +312,7 @@ impl<D: Recoverable> Healer<D> {
             }
             Step::Stop(conflict) => {
                 crate::sometimes!("healing/conflict");
-                let hold = Hold { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
+                let hold = HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
                 let (stored, incarnation) =
                     (hold.clone(), self.identity().await?.map_or(0, |it| it.incarnation));
                 self.on_disk(move |disk, dir| stored.store(disk, dir, incarnation).map_err(at(dir))).await?;
@@ -320,7 +323,7 @@ impl<D: Recoverable> Healer<D> {
                 Some(_) => {
                     crate::sometimes!("healing/conflict-ended");
                     tracing::warn!("the conflict has ended, because the other side has given up its data");
-                    self.on_disk(|disk, dir| Hold::end(disk, dir).map_err(at(dir))).await?;
+                    self.on_disk(|disk, dir| HaltMarker::end(disk, dir).map_err(at(dir))).await?;
                 }
                 None => {}
             },
@@ -338,9 +341,9 @@ impl<D: Recoverable> Healer<D> {
         self.on_disk(|disk, dir| Ok(identity::load(disk, dir)?)).await
     }
 
-    async fn hold(&self) -> Result<Option<Hold>, StartError> {
+    async fn hold(&self) -> Result<Option<HaltMarker>, StartError> {
         let Some(Identity { incarnation, .. }) = self.identity().await? else { return Ok(None) };
-        self.on_disk(move |disk, dir| Hold::load(disk, dir, incarnation).map_err(at(dir))).await
+        self.on_disk(move |disk, dir| HaltMarker::load(disk, dir, incarnation).map_err(at(dir))).await
     }
 
     async fn on_disk<T: Send + 'static>(

@@ -12,9 +12,9 @@ use futures_util::future::join_all;
 use super::Healer;
 use crate::clock::{self, BoxFuture, Monotonic};
 use crate::core::{Change, Configuration, Index, Member, NodeId, Status};
-use crate::lifecycle::{List, Naming, Situation};
 use crate::node::RaftHandle;
 use crate::recovery::Recoverable;
+use crate::supervisor::decide::{List, Naming, Situation};
 
 /// The time between two rounds.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -178,7 +178,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
 
     /// Contacts all vacancies, and adds the nodes that wait there.
     async fn admissions(&mut self, situation: &Situation<'_>) -> Vec<Change> {
-        let asked = situation.vacancies().map(|(_, address)| self.healer.inquirer.identify(address));
+        let asked = situation.vacancies().map(|(_, address)| self.healer.prober.identify(address));
         let answers = join_all(asked).await;
         let found: Vec<_> = answers.iter().flatten().collect();
         let is_outnumbered = self.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));

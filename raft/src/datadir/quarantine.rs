@@ -1,0 +1,19 @@
+//! Recognises the folders with the quarantined files of removed members.
+
+use std::io;
+use std::path::Path;
+
+use super::{QUARANTINE_BEGUN, QUARANTINE_PREFIX};
+use crate::disk::Disk;
+
+/// Whether a name in a data directory is that of such a folder.
+#[must_use]
+pub fn is_quarantine(name: &str) -> bool {
+    name.strip_prefix(QUARANTINE_PREFIX)
+        .is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
+}
+
+/// Whether a data directory has such a folder, finished or not.
+pub(crate) fn has_quarantine(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+    Ok(disk.list(dir)?.iter().any(|name| name == QUARANTINE_BEGUN || is_quarantine(name)))
+}
