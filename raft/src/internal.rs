@@ -4,6 +4,7 @@ use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
 pub use crate::disk::real::quota_as_full;
+pub use crate::healing::healer::voter_target;
 pub use crate::history::{damaged_outlines, is_outline_foreign};
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{
@@ -15,7 +16,7 @@ pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace}
 pub use crate::outdated_log::{OutdatedLog, find_outdated_log, inspect_member_log};
 pub use crate::recovery::plan::loses_log_end;
 pub use crate::steps::*;
-pub use crate::supervisor::growth::{VoterTarget, voter_target};
+pub use crate::supervisor::VoterTarget;
 pub use crate::wal::inspect::damaged_trailer;
 
 /// The disk space that a store is going to need, beyond what its files have now.

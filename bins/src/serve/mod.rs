@@ -2,13 +2,13 @@
 
 pub(crate) mod allocator;
 mod backups;
-mod first_start;
 mod follow;
-mod healing;
+mod host;
+mod intent;
 mod jwt;
 pub(crate) mod member_id;
 mod observer;
-mod recovery;
+mod outcome;
 mod root_password;
 mod systemd;
 
@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use kv::limits::Limits;
-use kv::server::{NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
+use kv::server::{Lookout, NodeSetup, ProcessMetrics, ServerLimits, ServerOptions};
 use kv::state_machine::KvOptions;
 use kv::store::{SledOptions, StoreKind};
 use kv::wire::Contact;
@@ -28,9 +28,9 @@ use raft::core::{self, NodeId};
 use raft::datadir;
 use raft::disk::RealDisk;
 use raft::disk::written::CountingDisk;
-use raft::identity::ClusterId;
 use raft::net::SharedNet;
-use raft::node::{Environment, NodeOptions, SpaceOptions, StopReason};
+use raft::node::{Environment, NodeOptions, SpaceOptions};
+use raft::supervisor::{Intent, Members};
 use raft::wal::WalOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
@@ -38,10 +38,11 @@ use tokio::io::AsyncReadExt;
 
 use crate::cli::{GlobalArgs, ServeArgs};
 use crate::commands::local::StopSignals;
+use crate::commands::recover::{data_dir, dir_to_recover};
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
 use crate::net::{NodeNet, PeerNet, on_threads};
-use crate::serve::healing::Starter;
+use crate::serve::host::Process;
 use crate::serve::observer::Measurements;
 use crate::serve::root_password::RootPassword;
 use crate::tls::TlsFiles;
@@ -307,17 +308,13 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
     let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
-    let prepared = Box::pin(async {
-        let mut founding = first_start::founding(&args, &config)?;
-        let config = recovery::prepare(&args, config, &mut founding, &nets.peers, seed()?).await?;
-        Ok::<_, Failure>((member_id::settle(config, &args, &nets.peers).await?, founding))
-    });
-    let (config, founding) = tokio::select! {
-        biased;
-        () = stop.wait() => return Ok(ExitCode::SUCCESS),
-        prepared = prepared => prepared?,
-    };
+    let intent = intent::of(&args, &config)?;
+    if member.is_none() && intent.recover.is_none() {
+        intent::expect_restored_members(&config)?;
+    }
     let mut setup = setup(&config, seed()?, &nets, metrics);
+    // A member ignores this flag, but with self-healing it holds for its successor.
+    setup.raft.join |= config.self_healing && (args.join || args.etcd.is_existing());
     if let Some(issuer) = issuer {
         setup.server.front_end = setup.server.front_end.map(|make| jwt::accept(issuer, make));
     }
@@ -333,84 +330,32 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     }
     let disk = Arc::new(CountingDisk { disk: Arc::new(RealDisk), data_dir: config.data_dir.clone() });
     let environment = Environment { net: nets.peers, disk, ..Environment::real() };
-    let starter = Starter::new((&args, &config), founding, setup, environment)?;
-    tracing::info!(
-        id = config.id.0,
-        clients = %config.client_listen,
-        peers = %config.peer_listen,
-        data_dir = %config.data_dir.display(),
-        memory_mib = config.memory.bytes / MIB,
-        version = env!("CARGO_PKG_VERSION"),
-        commit = crate::version::COMMIT,
-        "starting"
-    );
-    config.placement.warn();
-    config.memory.excess().inspect(|warning| tracing::warn!("{warning}"));
-    loop {
-        if let Some(code) =
-            Box::pin(run(&starter, &config, backups.as_ref(), root.as_deref(), &mut stop)).await?
-        {
-            return Ok(code);
-        }
-    }
+    let (dir_to_recover, temporary_dir) = match intent.recover {
+        Some(_) => dir_to_recover(&config.data_dir, None, |line| tracing::warn!("{line}"))?,
+        None => (data_dir(&config.data_dir), None),
+    };
+    let process = Process {
+        args: &args,
+        config: &config,
+        backups,
+        root,
+        lookout: lookout(&intent, &setup, environment.clone()),
+        dir_to_recover,
+        temporary_dir: temporary_dir.into(),
+        journal: None.into(),
+    };
+    let ended = kv::internal::supervise(intent, &setup, &environment, &process, Box::pin(stop.wait())).await;
+    process.flush_journal().await;
+    let reason = ended.map_err(|failure| outcome::explain(failure, &config))?;
+    outcome::exit_code(&reason, &config)
 }
 
-/// Runs one node. Returns `None` if another one follows it.
-async fn run(
-    starter: &Starter,
-    config: &NodeConfig,
-    backups: Option<&backups::Backups>,
-    root: Option<&RootPassword>,
-    stop: &mut StopRequest,
-) -> Result<Option<ExitCode>, Failure> {
-    let node = tokio::select! {
-        biased;
-        () = stop.wait() => {
-            tracing::info!("stopped before the node was up");
-            return Ok(Some(ExitCode::SUCCESS));
-        }
-        node = starter.start() => node.map_err(|error| member_id::explain(&error, config))?,
+fn lookout(intent: &Intent, setup: &NodeSetup, environment: Environment) -> Lookout {
+    let Members::SelfHealing(healing) = &intent.members else {
+        return Lookout::new(None, setup, environment).also_at(intent.others.clone());
     };
-    node.raft().set_priority(config.placement.priority);
-    config.placement.zone.iter().for_each(|zone| node.set_zone(zone.clone()));
-    raft::internal::spawn(node.raft().search_for_members(config.seeds.clone()));
-    let cluster = ClusterId(node.raft().cluster().unwrap_or_default());
-    tracing::info!(id = node.raft().id().0, %cluster, "running");
-    node.set_wall_clock(|| jiff::Timestamp::now().as_millisecond().max(0).cast_unsigned());
-    let journal = observer::keep_journal(&node, config.data_dir.clone());
-    let reason = tokio::select! {
-        biased;
-        reason = starter.stopped(&node) => {
-            if starter.prepare_successor(node, &reason).await.map_err(|error| member_id::explain(&error, config))? {
-                return Ok(None);
-            }
-            reason
-        }
-        never = backups::run(backups, &node) => match never {},
-        never = root_password::run(root, &node) => match never {},
-        never = systemd::notify_when_ready(&node) => match never {},
-        () = stop.wait() => {
-            tracing::info!("shutting down");
-            node.shutdown().await
-        }
-    };
-    journal.flush().await;
-    exit_code(&reason, config).map(Some)
-}
-
-fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<ExitCode, Failure> {
-    match reason {
-        StopReason::Shutdown => {
-            tracing::info!("shut down");
-            Ok(ExitCode::SUCCESS)
-        }
-        // Intended: a supervisor must not restart the node.
-        StopReason::Removed => {
-            tracing::warn!("{}", member_id::explain_removal(config));
-            Ok(ExitCode::SUCCESS)
-        }
-        StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
-    }
+    let read = Arc::clone(&healing.list);
+    Lookout::new(Some(Arc::new(move || read().map_err(|error| error.to_string()))), setup, environment)
 }
 
 #[cfg(test)]

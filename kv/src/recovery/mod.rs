@@ -23,7 +23,6 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 use raft::core::{Configuration, Index, LogId, NodeId};
-use raft::datadir;
 use raft::disk::{DirLock, SharedDisk};
 use raft::identity::{ClusterId, IdentityError};
 use raft::recovery::{self, Damage, Prepared};
@@ -37,9 +36,6 @@ use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 pub use check::{Finding, check};
 pub(crate) use store_dir::StoreDir;
-
-/// Records in a data directory that the last start was asked to recover.
-pub(crate) const REQUEST_FILE: &str = datadir::FORCED;
 
 /// Is told what a long step is doing, about once per MiB.
 pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);
@@ -73,10 +69,6 @@ impl DataDir {
     #[must_use]
     pub fn with_panic_handler(self, on_panic: fn(&str)) -> Self {
         Self { on_panic, ..self }
-    }
-
-    pub(crate) fn place(&self) -> (&dyn raft::disk::Disk, &std::path::Path) {
-        (&*self.disk, &self.path)
     }
 
     fn failed(&self) -> impl Fn(io::Error) -> RecoveryError {

@@ -25,6 +25,7 @@ pub mod memory;
 mod native;
 mod node;
 mod options;
+pub(crate) mod program;
 pub(crate) mod service;
 mod tasks;
 pub mod usage;

@@ -8,6 +8,7 @@
 mod halt_marker;
 mod names;
 mod quarantine;
+mod recovery_marker;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,8 @@ pub use halt_marker::HaltMarker;
 pub use names::*;
 pub(crate) use quarantine::has_quarantine;
 pub use quarantine::is_quarantine;
+pub(crate) use recovery_marker::RecoveryMarker;
+pub use recovery_marker::RecoveryRequest;
 use remove::Replacement;
 
 /// Gives these files in `dir` the same new content, one after the other. Each change is atomic and durable. `staged` is the name

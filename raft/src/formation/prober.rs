@@ -12,8 +12,7 @@ use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
 use crate::transport::{Found, PeerOptions, Probe, find};
 
-/// Stands for the id of a node that has none yet. No member has it.
-pub const NO_ID: NodeId = NodeId(0);
+pub use crate::supervisor::decide::NO_ID;
 
 /// What a member's configuration says about a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

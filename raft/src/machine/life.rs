@@ -1,11 +1,11 @@
-//! Starts a member, and looks after it until it has stopped for good.
+//! Runs a member under the [`supervisor`], and tells its handles which member is the current one.
 //!
 //! With self-healing, a member that was removed or replaced by a recovery is followed by a new one in the same process. The new one has its
 //! own [`Calls`], and takes over the readers of the state.
 
 use std::io;
+use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, mpsc};
@@ -18,15 +18,19 @@ use super::recovery::MachineDir;
 use super::replica::{RawObserver, Replica};
 use super::shared::Shared;
 use super::versions::Versions;
+use super::wire::Reply;
 use super::{backup, switch, timers};
-use crate::blocking::run_on;
+use crate::clock::BoxFuture;
 use crate::core::SplitMix64;
-use crate::identity;
+use crate::identity::IdentityError;
 use crate::internal::start_when_space_allows;
-use crate::node::{Environment, NodeOptions, StartError, StopReason};
-use crate::recovery;
+use crate::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use crate::state_machine::StateMachineError;
-use crate::supervisor::{Guard, Healer, HealingError};
+use crate::supervisor::decide::{BootstrapIntent, Naming};
+use crate::supervisor::{
+    self, Failure, HealingError, Intent, Leader, MemberDir, Members, PrepareError, Program, RestoreBackup,
+    SelfHealing, VoterTarget,
+};
 
 /// How many requests of other members may wait for this node's task.
 const REQUESTS_MAX: usize = 1024;
@@ -58,32 +62,47 @@ pub struct Parts {
 /// The members that one call of `start` runs, one after the other.
 pub(super) struct Life {
     first: Arc<Calls>,
-    is_asked_to_stop: AtomicBool,
+    stop: Arc<Notify>,
     ended: OnceLock<Arc<StopReason>>,
     /// Why no other member has followed the last one.
     pub(super) failure: OnceLock<HealingError>,
-    /// Notified when there is a new member, at a request to stop, and at the end.
+    /// Notified when there is a new member, and at the end.
     news: Notify,
 }
 
 impl Life {
     pub(super) async fn begin(known: Known, parts: Parts) -> Result<Arc<Self>, HealingError> {
-        let starter = Starter::new(known, parts).await?;
-        let first = starter.start().await?;
-        let life = Arc::new(Self {
-            first,
-            is_asked_to_stop: AtomicBool::new(false),
-            ended: OnceLock::new(),
-            failure: OnceLock::new(),
-            news: Notify::new(),
-        });
+        let (service, intent) = Service::new(known, parts)?;
+        let service = Arc::new(service);
+        let mut supervised = Arc::clone(&service).supervise(intent);
+        // Until the first member runs, dropping this call ends the start.
+        let ended_early = tokio::select! {
+            biased;
+            ended = &mut supervised => Some(ended),
+            () = service.has_started.notified() => None,
+        };
+        let Some(life) = service.life.get().cloned() else {
+            let Some(Err(error)) = ended_early else {
+                unreachable!("nobody can stop a member that has not started")
+            };
+            return Err(error);
+        };
         let ending = Ending(Arc::clone(&life));
         crate::internal::spawn(async move {
-            let reason = Box::pin(starter.keep(&ending.0)).await;
+            let ended = match ended_early {
+                Some(ended) => ended,
+                None => supervised.await,
+            };
+            let reason = ended.unwrap_or_else(|error| ending.0.fail(error));
             ending.0.calls().raft.journal().flush().await;
             ending.0.ended.get_or_init(|| reason);
         });
         Ok(life)
+    }
+
+    fn fail(&self, error: HealingError) -> Arc<StopReason> {
+        tracing::error!("{error}");
+        Arc::new(StopReason::Failed(self.failure.get_or_init(|| error).to_string()))
     }
 
     /// The newest member.
@@ -105,12 +124,7 @@ impl Life {
     }
 
     pub(super) fn ask_to_stop(&self) {
-        self.is_asked_to_stop.store(true, Ordering::Release);
-        self.news.notify_waiters();
-    }
-
-    async fn asked_to_stop(&self) {
-        self.until(|| self.is_asked_to_stop.load(Ordering::Acquire).then_some(())).await;
+        self.stop.notify_one();
     }
 
     async fn until<T>(&self, found: impl Fn() -> Option<T>) -> T {
@@ -139,74 +153,96 @@ impl Drop for Ending {
     }
 }
 
-enum Keeper {
-    Healer(Healer<MachineDir>),
-    Guard(Guard<MachineDir>),
-}
-
-struct Starter {
+/// A user's type as the supervisor's program.
+struct Service {
     options: Options,
     parts: Parts,
     shared: Arc<Shared>,
-    keeper: Keeper,
+    dir: MachineDir,
+    heals: bool,
+    /// Set when the first member runs.
+    life: OnceLock<Arc<Life>>,
+    has_started: Notify,
+    stop: Arc<Notify>,
 }
 
-impl Starter {
-    async fn new(known: Known, parts: Parts) -> Result<Self, HealingError> {
-        let Parts { versions, environment, .. } = &parts;
+impl Service {
+    fn new(known: Known, parts: Parts) -> Result<(Self, Intent), HealingError> {
         let (Known::ById(options) | Known::ByName(Healing { options, .. })) = &known;
-        let (mut options, id) = (options.clone(), options.raft.core.id);
-        let dir = MachineDir::new(
-            Arc::clone(&environment.disk),
-            options.raft.data_dir.clone(),
-            Arc::clone(versions),
-        );
-        if let Known::ByName(Healing { mistake: Some(mistake), .. }) = known {
-            return Err(mistake.into());
-        }
-        // The only member of a recovered cluster founds it, even if it had joined the old one.
-        options.raft.join &= !finish_recovery(&dir, environment).await?;
-        let keeper = match known {
-            Known::ById(_) => {
-                let others = options.raft.members.iter().filter(|(other, _)| **other != id);
-                let others: Vec<String> = others.map(|(_, member)| member.address.clone()).collect();
-                Keeper::Guard(Guard::new(&others, NAMING, dir, &options.raft, environment))
-            }
+        let mut options = options.clone();
+        let id = options.raft.core.id;
+        let disk = Arc::clone(&parts.environment.disk);
+        let dir = MachineDir::new(disk, options.raft.data_dir.clone(), Arc::clone(&parts.versions));
+        let members = match known {
+            Known::ById(_) => Members::ById,
+            Known::ByName(Healing { mistake: Some(mistake), .. }) => return Err(mistake.into()),
             Known::ByName(Healing { name, list, founding, cluster, backup, .. }) => {
                 options.raft.members.entry(id).or_default().context = (NAMING.write)(&name);
-                let mut healer = Healer::new(name, NAMING, list, dir.clone(), &options.raft, environment)
-                    .founding(founding, cluster);
-                if let Some(path) = backup {
-                    let wall_clock = parts.wall_clock.clone();
-                    healer = healer.restoring(Arc::new(move || {
-                        let unix_ms = wall_clock.as_ref().map_or(0, |now| now());
-                        backup::restore(&dir.disk, &dir.versions, &path, &dir.path, Some(unix_ms)).map(drop)
-                    }));
-                }
-                Keeper::Healer(healer)
+                let restore = backup.map(|path| restorer(path, dir.clone(), parts.wall_clock.clone()));
+                let bootstrap = BootstrapIntent::Given(founding);
+                Members::SelfHealing(SelfHealing { name, list, bootstrap, cluster, restore })
             }
         };
-        Ok(Self { options, shared: Arc::new(Shared::new(Arc::clone(versions))), parts, keeper })
+        let others = options.raft.members.iter().filter(|(other, _)| **other != id);
+        let others = others.map(|(_, member)| member.address.clone()).collect();
+        let service = Self {
+            options,
+            shared: Arc::new(Shared::new(Arc::clone(&parts.versions))),
+            parts,
+            dir,
+            heals: matches!(members, Members::SelfHealing(_)),
+            life: OnceLock::new(),
+            has_started: Notify::new(),
+            stop: Arc::default(),
+        };
+        Ok((service, Intent { members, others, recover: None }))
     }
 
-    async fn start(&self) -> Result<Arc<Calls>, HealingError> {
-        match &self.keeper {
-            Keeper::Guard(guard) => {
-                Box::pin(guard.check()).await?;
-                Box::pin(self.start_node(self.options.raft.clone())).await
-            }
-            Keeper::Healer(healer) => {
-                let calls =
-                    Box::pin(healer.start(&self.options.raft, |options| self.start_node(options))).await?;
-                let listed: Vec<&str> =
-                    self.options.raft.members.values().map(|it| it.address.as_str()).collect();
-                crate::internal::spawn(calls.raft.search_for_members(listed.join(",")));
-                Ok(calls)
-            }
-        }
+    fn supervise(
+        self: Arc<Self>,
+        intent: Intent,
+    ) -> BoxFuture<'static, Result<Arc<StopReason>, HealingError>> {
+        Box::pin(async move {
+            let options = self.options.raft.clone();
+            let ended =
+                supervisor::run(intent, options, &self.parts.environment, &*self, self.stop.notified()).await;
+            let path = self.dir.path.clone();
+            ended.map_err(|failure| match failure {
+                Failure::Supervisor(error) | Failure::Node(error) => error,
+                Failure::Prepare(
+                    PrepareError::Recovery(source)
+                    | PrepareError::Start(StartError::Identity(IdentityError::Io { source, .. })),
+                ) => StartError::DataDir { path, source }.into(),
+                Failure::Prepare(PrepareError::Start(error)) => error.into(),
+                Failure::Prepare(error) => StartError::Options(error.to_string()).into(),
+            })
+        })
+    }
+}
+
+fn restorer(path: PathBuf, dir: MachineDir, wall_clock: Option<WallClock>) -> RestoreBackup {
+    Arc::new(move || {
+        let unix_ms = wall_clock.as_ref().map_or(0, |now| now());
+        backup::restore(&dir.disk, &dir.versions, &path, &dir.path, Some(unix_ms)).map(drop)
+    })
+}
+
+impl Program for Service {
+    type Node = Arc<Calls>;
+    type Response = Reply;
+    type Error = HealingError;
+
+    const NAMING: Naming = NAMING;
+
+    fn dir(&self) -> Arc<dyn MemberDir> {
+        Arc::new(self.dir.clone())
     }
 
-    async fn start_node(&self, mut options: NodeOptions) -> Result<Arc<Calls>, HealingError> {
+    async fn start(
+        &self,
+        mut options: NodeOptions,
+        target: Arc<VoterTarget>,
+    ) -> Result<Arc<Calls>, HealingError> {
         let Parts { environment, observer, wall_clock, .. } = self.parts.clone();
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         options.requests = Some(sender);
@@ -234,10 +270,6 @@ impl Starter {
             let (dir, worker) = (self.options.raft.data_dir.clone(), environment.blocking.worker("journal"));
             raft.journal().keep_in(environment.disk, dir, worker, unix_ms());
         }
-        let target = match &self.keeper {
-            Keeper::Healer(healer) => crate::internal::voter_target(healer),
-            Keeper::Guard(_) => Arc::default(),
-        };
         let calls = Arc::new(Calls::new(
             raft,
             clock,
@@ -254,60 +286,42 @@ impl Starter {
         Ok(calls)
     }
 
-    /// Returns when a member has stopped, and no other follows it.
-    async fn keep(&self, life: &Life) -> Arc<StopReason> {
-        let failed = |error: HealingError| {
-            tracing::error!("{error}");
-            Arc::new(StopReason::Failed(life.failure.get_or_init(|| error).to_string()))
-        };
-        loop {
-            let (calls, raft) = (life.calls(), &life.calls().raft);
-            let stopped = async {
-                tokio::select! {
-                    biased;
-                    reason = raft.stopped() => reason,
-                    () = life.asked_to_stop() => raft.shutdown().await,
-                }
-            };
-            let reason = match &self.keeper {
-                Keeper::Healer(healer) => healer.run(raft, &**calls, stopped).await,
-                Keeper::Guard(guard) => guard.run(raft, stopped).await,
-            };
-            let goes_on = match &self.keeper {
-                _ if *reason != StopReason::Removed => Ok(false),
-                Keeper::Healer(healer) => healer.set_aside(raft.clone(), raft.shutdown()).await,
-                Keeper::Guard(guard) => {
-                    guard.confirm_removal(raft.clone(), raft.shutdown()).await.map(|()| false)
-                }
-            };
-            let started = match goes_on {
-                Ok(false) => return reason,
-                Err(error) => return failed(error),
-                Ok(true) => tokio::select! {
-                    biased;
-                    () = life.asked_to_stop() => return Arc::new(StopReason::Shutdown),
-                    started = self.start() => started,
-                },
-            };
-            let next = match started {
-                Ok(next) => calls.successor.get_or_init(|| next),
-                Err(error) => return failed(error),
-            };
-            next.raft.set_priority(raft.priority_of(raft.id()));
-            life.news.notify_waiters();
+    fn started(&self, calls: &Arc<Calls>) {
+        if self.heals {
+            let listed: Vec<&str> =
+                self.options.raft.members.values().map(|it| it.address.as_str()).collect();
+            crate::internal::spawn(calls.raft.search_for_members(listed.join(",")));
         }
+        if let Some(life) = self.life.get() {
+            let former = life.calls();
+            calls.raft.set_priority(former.raft.priority_of(former.raft.id()));
+            former.successor.get_or_init(|| Arc::clone(calls));
+            return life.news.notify_waiters();
+        }
+        let life = Life {
+            first: Arc::clone(calls),
+            stop: Arc::clone(&self.stop),
+            ended: OnceLock::new(),
+            failure: OnceLock::new(),
+            news: Notify::new(),
+        };
+        self.life.get_or_init(|| Arc::new(life));
+        self.has_started.notify_one();
     }
-}
 
-/// Completes a recovery that was interrupted. Returns whether the member is about to start for the first time after one.
-async fn finish_recovery(dir: &MachineDir, environment: &Environment) -> Result<bool, StartError> {
-    let (path, dir) = (dir.path.clone(), dir.clone());
-    // The node reports a damaged identity, or repairs it.
-    let finish = move || match identity::load(&*dir.disk, &dir.path) {
-        Ok(Some(identity)) if recovery::is_unstarted(&identity) => recovery::finish(&dir),
-        _ => Ok(false),
-    };
-    let finished = run_on(&*environment.blocking.worker("recovery"), finish).await;
-    let finished = finished.unwrap_or(Err(recovery::RecoveryError::Panicked));
-    finished.map_err(|error| StartError::DataDir { path, source: io::Error::other(error) })
+    fn raft(calls: &Arc<Calls>) -> &RaftHandle<Reply> {
+        &calls.raft
+    }
+
+    fn leader(calls: &Arc<Calls>) -> &dyn Leader {
+        &**calls
+    }
+
+    async fn serve(&self, calls: &Arc<Calls>) -> Arc<StopReason> {
+        calls.raft.stopped().await
+    }
+
+    async fn shut_down(&self, calls: Arc<Calls>, _: &StopReason) -> Arc<StopReason> {
+        calls.raft.shutdown().await
+    }
 }

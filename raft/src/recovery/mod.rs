@@ -39,8 +39,8 @@ pub use error::{Damage, RecoveryError};
 pub use log::Log;
 pub use plan::{Plan, SurvivorReport};
 pub use rebuild::Rebuilt;
+pub(crate) use survivor::identity_of;
 pub use survivor::{Base, Source, Survivor};
-pub(crate) use survivor::{identity_of, is_unstarted};
 pub use switch::{empty, finish};
 
 /// Where release 0.3.0 had these.

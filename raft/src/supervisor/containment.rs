@@ -1,14 +1,72 @@
-//! What the life cycle asks of a stopped member: whether another cluster has its writes, and how large its own cluster is.
+//! Reads the files of a stopped member: whether another cluster *contains* it, that is, has all of its writes, and how large its own cluster is.
 //!
 //! A member forgets at a restart how much of its log is committed. So each write in its log counts as acknowledged.
 
+use std::path::Path;
+use std::{fmt, io};
+
 use crate::core::{Index, LogId, Payload};
+use crate::disk::SharedDisk;
 use crate::history::Outline;
-use crate::recovery::{Recoverable, RecoveryError, Source, Survivor};
+use crate::recovery::{self, Recoverable, RecoveryError, Source, Survivor};
 use crate::snapshot::open_backup;
 
 /// How much of the log is in memory at a time.
 const BATCH_BYTES: u64 = 1 << 20;
+
+/// The data directory of a stopped member, of whatever program. All methods may block, and fail if it cannot be read.
+pub trait MemberDir: Send + Sync {
+    /// The disk.
+    fn shared_disk(&self) -> &SharedDisk;
+
+    /// The directory.
+    fn location(&self) -> &Path;
+
+    /// See [`recovery::finish`].
+    fn finish_recovery(&self) -> Result<bool, RecoveryError>;
+
+    /// See [`is_contained`].
+    fn is_contained(&self, kept: LogId) -> io::Result<bool>;
+
+    /// The fingerprints of the entries that the member knows to be committed.
+    fn fingerprints(&self) -> io::Result<Outline>;
+
+    /// The number of voters in the newest configuration of its log or snapshot.
+    fn voters(&self) -> io::Result<usize>;
+}
+
+impl<D: Recoverable> MemberDir for D {
+    fn shared_disk(&self) -> &SharedDisk {
+        self.disk()
+    }
+
+    fn location(&self) -> &Path {
+        self.path()
+    }
+
+    fn finish_recovery(&self) -> Result<bool, RecoveryError> {
+        recovery::finish(self)
+    }
+
+    fn is_contained(&self, kept: LogId) -> io::Result<bool> {
+        is_contained(self, kept).map_err(unreadable)
+    }
+
+    fn fingerprints(&self) -> io::Result<Outline> {
+        let member = Survivor::read(self).map_err(unreadable)?;
+        let committed = member.committed().max().unwrap_or_default();
+        Ok(Outline::load(&**self.disk(), self.path(), member.identity.incarnation, committed))
+    }
+
+    fn voters(&self) -> io::Result<usize> {
+        voters_of(&Survivor::read(self).map_err(unreadable)?).map_err(io::Error::other)
+    }
+}
+
+/// A program's error need not be one that can leave its thread.
+fn unreadable(error: impl fmt::Display) -> io::Error {
+    io::Error::other(error.to_string())
+}
 
 /// Whether a recovery of this member's cluster that kept the entries up to `kept` has all of its writes. False in doubt. Blocks.
 ///
@@ -41,26 +99,15 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
     Ok(true)
 }
 
-/// The outline of the entries that the member knows to be committed. Blocks.
-pub(crate) fn outline<D: Recoverable>(dir: &D) -> Result<Outline, D::Error> {
-    let member = Survivor::read(dir)?;
-    let committed = member.committed().max().unwrap_or_default();
-    Ok(Outline::load(&**dir.disk(), dir.path(), member.identity.incarnation, committed))
-}
-
-/// The number of voters in the newest configuration of the member's log or snapshot. Blocks.
-pub(crate) fn stored_voters<D: Recoverable>(dir: &D) -> Result<usize, D::Error> {
-    Ok(voters_of(&Survivor::read(dir)?)?)
-}
-
 fn voters_of<D: Recoverable>(member: &Survivor<D>) -> Result<usize, RecoveryError> {
-    let (mut newest, mut voters) = (Index::ZERO, member.record.members.len());
+    let mut newest = Index::ZERO;
+    let mut voters = member.record.members.len();
     for base in &member.bases {
         if let Source::Snapshot(path) = &base.source
             && base.last.index > newest
         {
-            (newest, voters) =
-                (base.last.index, open_backup(member.dir.disk(), path)?.0.meta.configuration.voters.len());
+            newest = base.last.index;
+            voters = open_backup(member.dir.disk(), path)?.0.meta.configuration.voters.len();
         }
     }
     let Some(log) = &member.log else { return Ok(voters) };

@@ -1,9 +1,10 @@
-//! Why a self-healing member does not start, or does not go on.
+//! Why a member does not start, or does not go on.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use super::decide::{DeadEnd, Objection, REFUSALS_MAX};
 use crate::datadir::HaltMarker;
 use crate::node::StartError;
 
@@ -92,5 +93,139 @@ pub enum ListError {
 impl From<io::Error> for ListError {
     fn from(error: io::Error) -> Self {
         Self::Unreadable(Arc::new(error))
+    }
+}
+
+/// Why the node of a program did not start.
+pub trait StartFailure: From<StartError> + From<HealingError> + fmt::Display {
+    /// The error of its consensus or storage, if it is one.
+    fn start_error(&self) -> Option<&StartError>;
+
+    /// Whether it could not listen on one of its ports.
+    fn is_of_listening(&self) -> bool {
+        matches!(self.start_error(), Some(StartError::Listen { .. }))
+    }
+}
+
+impl StartFailure for HealingError {
+    fn start_error(&self) -> Option<&StartError> {
+        let Self::Start(error) = self else { return None };
+        Some(error)
+    }
+}
+
+/// Why [`run`](super::run()) has no node, and starts none. The member's files stay in place.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure<E> {
+    /// The operator's flags do not fit the data directory or the cluster.
+    #[error("{0}")]
+    Prepare(PrepareError),
+    /// The member halts after a split brain, or cannot use its list or its disk.
+    #[error("{0}")]
+    Supervisor(HealingError),
+    /// The program's node does not start.
+    #[error("{0}")]
+    Node(E),
+}
+
+impl<E> From<HealingError> for Failure<E> {
+    fn from(error: HealingError) -> Self {
+        Self::Supervisor(error)
+    }
+}
+
+impl<E> From<StartError> for Failure<E> {
+    fn from(error: StartError) -> Self {
+        Self::Supervisor(error.into())
+    }
+}
+
+impl<E: StartFailure> StartFailure for Failure<E> {
+    fn start_error(&self) -> Option<&StartError> {
+        let Self::Node(error) = self else { return None };
+        error.start_error()
+    }
+
+    fn is_of_listening(&self) -> bool {
+        matches!(self, Self::Node(error) if error.is_of_listening())
+    }
+}
+
+/// Why a process ends before its first node.
+#[derive(Debug, thiserror::Error)]
+pub enum PrepareError {
+    /// It would wait for ever.
+    #[error(transparent)]
+    DeadEnd(#[from] DeadEnd),
+    /// It is told to bootstrap a cluster that exists.
+    #[error("a cluster runs at {address}, and this node is not its member")]
+    ClusterExists {
+        /// Where a member answers.
+        address: String,
+    },
+    /// It is forced to begin a new cluster, and has nothing to begin with.
+    #[error(
+        "--force-new-cluster is refused: {} holds no data; correct --data-dir, or remove the flag from a new member",
+        .path.display()
+    )]
+    ForcedWithoutData {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// A forced recovery is refused.
+    #[error("--force-new-cluster is refused: {0}")]
+    Refused(RecoveryRefusal),
+    /// A recovery has failed.
+    #[error(transparent)]
+    Recovery(io::Error),
+    /// The list of members cannot be used.
+    #[error(transparent)]
+    List(#[from] ListError),
+    /// The data directory or the port cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+/// Why a start does not recover the data directory at `path`.
+#[derive(Debug)]
+pub enum RecoveryRefusal {
+    /// A person must accept what damage has taken.
+    Loss { path: PathBuf },
+    /// The pre-flight check speaks against it. `is_shared`: another member was told to recover too.
+    Objection { path: PathBuf, objection: Objection, is_shared: bool },
+}
+
+impl RecoveryRefusal {
+    pub(super) const fn is_shared(&self) -> bool {
+        matches!(self, Self::Objection { is_shared: true, .. })
+    }
+}
+
+impl fmt::Display for RecoveryRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Loss { path } => {
+                write!(
+                    f,
+                    "values or entries are lost to damage; `raftkv recover {}` shows what can be kept",
+                    path.display()
+                )
+            }
+            Self::Objection {
+                objection: objection @ (Objection::Majority { .. } | Objection::Led { .. }),
+                ..
+            } => {
+                write!(
+                    f,
+                    "{objection}; remove the flag, or stop the others first. After {REFUSALS_MAX} refusals it is ignored"
+                )
+            }
+            Self::Objection { path, objection, .. } => write!(
+                f,
+                "{objection}; remove the flag. Without self-healing, move the files in {} elsewhere, and add this node to the recovered \
+                 cluster. Keep them: they may have writes that the recovery lacks",
+                path.display()
+            ),
+        }
     }
 }

@@ -13,15 +13,14 @@
 //! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
 //! out of service. So nothing is stored, and nothing is agreed with other members.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
-use super::{Healer, PAUSE, lock};
+use super::{PAUSE, Supervisor, lock};
 use crate::address::overlap;
 use crate::clock;
-use crate::core::Configuration;
+use crate::core::{Configuration, NodeId};
 use crate::mutant;
-use crate::node::RaftHandle;
-use crate::recovery::Recoverable;
+use crate::node::{Membership, RaftHandle};
 use crate::supervisor::decide::List;
 
 /// The fewest voters of which one may fail.
@@ -65,10 +64,15 @@ impl VoterTarget {
     }
 }
 
-/// The target of the members that `healer` starts. It is no method, because only [`internal`](crate::internal) offers it.
+/// Why another member must not be stopped yet, as far as the role of the member `id` says.
 #[must_use]
-pub fn voter_target<D>(healer: &Healer<D>) -> Arc<VoterTarget> {
-    Arc::clone(&healer.voter_target)
+pub fn role_obstacle(id: NodeId, membership: Option<&Membership>) -> Option<&'static str> {
+    match membership.map(|it| &*it.configuration).filter(|it| it.voters.contains(&id)) {
+        None => Some("this member does not vote"),
+        // Its former self still counts.
+        Some(configuration) => (configuration.is_joint() && !crate::mutant!("ready-while-joint"))
+            .then_some("the voters are being changed"),
+    }
 }
 
 /// How many voters the list asks for. A listed member that the operator keeps as a learner does not count.
@@ -80,7 +84,7 @@ fn wanted_voters(list: &List, configuration: &Configuration) -> usize {
     list.values().filter(|address| !stays_learner(address)).count().min(REDUNDANT_VOTERS)
 }
 
-impl<D: Recoverable> Healer<D> {
+impl Supervisor {
     /// Makes the target follow the list, and returns when it is reached.
     pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
         let mut last_list = None;
@@ -120,7 +124,7 @@ impl<D: Recoverable> Healer<D> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Member, NodeId};
+    use crate::core::Member;
 
     fn list(count: u64) -> List {
         (1..=count).map(|id| (id.to_string(), format!("host{id}:1"))).collect()

@@ -1,25 +1,23 @@
-//! Asks the other members whether anything speaks against a recovery.
+//! The *pre-flight check*: probes the others before a member becomes the only one of a new cluster. `decide` has the rules.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::PAUSE;
+use super::announcement::Announcement;
+use super::decide::{
+    Bootstrap, LifeCycle, List, LocalState, Objection, RecoveryClaim, StartOptions, Step, View,
+};
 use crate::clock::{self, Clock};
 use crate::core::{Configuration, LogId, NodeId};
 use crate::formation::Prober;
-use crate::supervisor::decide::{
-    LifeCycle, List, LocalState, Objection, RecoveryClaim, StartOptions, Step, View,
-};
-
-/// The time between two rounds.
-const PAUSE: Duration = Duration::from_millis(250);
 
 /// A recovery that has yet to ask. It asks by address, because ids may have changed.
 pub struct Preflight {
     claim: RecoveryClaim,
     list: List,
-    wishes: StartOptions,
+    options: StartOptions,
 }
 
 impl Preflight {
@@ -36,7 +34,11 @@ impl Preflight {
         let voters = [configuration.voters.clone(), configuration.voters_outgoing.clone()];
         let claim =
             RecoveryClaim { cluster, survivors, last, voters, learners: configuration.learners.clone() };
-        Self { claim, list, wishes: StartOptions::new(String::new()) }
+        Self { claim, list, options: StartOptions::new(String::new()) }
+    }
+
+    pub(super) const fn last_kept(&self) -> LogId {
+        self.claim.last
     }
 
     /// Also asks at these addresses.
@@ -49,21 +51,46 @@ impl Preflight {
     /// Does not wait for other recoveries. That is for one that does not listen, so that they cannot find it.
     #[must_use]
     pub const fn at_once(mut self) -> Self {
-        self.wishes.quiet_rounds = 0;
+        self.options.quiet_rounds = 0;
         self
     }
 
     /// Asks until the life cycle decides. Returns the objection, and whether another member was told to recover too.
     pub async fn run(self, clock: &dyn Clock, prober: &Prober) -> Option<(Objection, bool)> {
-        let (Self { claim, list, .. }, mut life_cycle) = (&self, LifeCycle::new(self.wishes.clone()));
+        let Self { claim, list, options } = self;
+        let mut life_cycle = LifeCycle::new(options);
         loop {
-            let sights = join_all(list.values().map(|address| prober.look(address, None))).await;
-            let sights = sights.into_iter().flatten().map(|(peer, _)| peer).collect();
-            match life_cycle.step(&View::new(LocalState::Recovering(claim.clone()), list.clone(), sights)) {
+            let peers = join_all(list.values().map(|address| prober.look(address, None))).await;
+            let peers = peers.into_iter().flatten().map(|(peer, _)| peer).collect();
+            match life_cycle.step(&View::new(LocalState::Recovering(claim.clone()), list.clone(), peers)) {
                 Step::Recover => return None,
                 Step::Refuse { objection, is_shared } => return Some((objection, is_shared)),
                 _ => clock::sleep(clock, PAUSE).await,
             }
         }
+    }
+}
+
+/// Probes `others` until a member with a restored backup knows whether it bootstraps alone. It answers with `own_context` meanwhile.
+pub(super) async fn may_begin_alone(
+    others: &[String],
+    own_context: &[u8],
+    clock: &dyn Clock,
+    prober: &Prober,
+) -> bool {
+    let (options, list) = StartOptions::without_names(others);
+    let mut life_cycle = LifeCycle::new(StartOptions { founding: Bootstrap::Alone, ..options });
+    loop {
+        let mut view = View::new(LocalState::Backup, list.clone(), Vec::new());
+        let answers = join_all(others.iter().map(|address| prober.look(address, None))).await;
+        for (mut peer, context) in answers.into_iter().flatten() {
+            peer.is_recovering |=
+                Announcement::decode(&context) == Some(Announcement::BeginsAlone) && context != own_context;
+            view.sights.push(peer);
+        }
+        if let Step::Form { is_alone } = life_cycle.step(&view) {
+            return is_alone;
+        }
+        clock::sleep(clock, PAUSE).await;
     }
 }

@@ -1,125 +1,153 @@
-//! Gathers the view on which the life cycle decides.
+//! Gathers the [`View`] of one round: reads the member's own disk, and probes the other addresses.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{BEGINS_ALONE, HAS_SEEN_CLUSTER, Healer, PANICKED, containment, lock};
+use super::announcement::Announcement;
+use super::containment::MemberDir;
+use super::decide::{List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
+use super::{PANICKED, Supervisor};
 use crate::address::overlap;
 use crate::blocking::run_on;
-use crate::clock;
-use crate::core::LogId;
+use crate::clock::{self, BoxFuture};
 use crate::identity::Identity;
 use crate::lineage;
 use crate::node::StartError;
-use crate::recovery::Recoverable;
 use crate::snapshot::{self, restore_dir};
-use crate::supervisor::decide::{List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
 
-/// How long a member that starts waits for the others. It asks again while it runs.
-const START_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an ordinary restart waits for the others. The member probes again while it runs.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<D: Recoverable> Healer<D> {
+impl Supervisor {
     pub(super) fn decide(&self, view: &View) -> Step {
-        lock(&self.life_cycle).step(view)
+        self.life_cycle().step(view)
     }
 
-    /// Reads the disk, and asks the listed addresses and those in `also`. `phase` counts if the disk is that of a member.
-    pub(super) async fn view(&self, list: List, phase: Phase, also: Vec<String>) -> Result<View, StartError> {
-        let identity = self.identity().await?;
-        let mut own = self.own(identity.as_ref(), phase).await?;
-        let (held, is_hurried) = match &own {
-            LocalState::Member(MemberState { hold: Some(addresses), .. }) => (addresses.clone(), false),
-            // A recovered member would stop the old cluster as soon as it runs.
-            LocalState::Member(MemberState { has_founded_alone: true, parent: Some(_), .. }) => {
-                (Vec::new(), false)
+    /// Probes the listed addresses and those in `also`. `phase` counts if the disk is that of a member.
+    pub(super) fn view(
+        &self,
+        list: List,
+        phase: Phase,
+        mut also: Vec<String>,
+    ) -> BoxFuture<'_, Result<View, StartError>> {
+        Box::pin(async move {
+            let identity = self.identity().await?;
+            let mut own = self.local_state(identity.as_ref(), phase).await?;
+            let mut timeout = None;
+            if let LocalState::Member(member) = &own {
+                also.extend(member.hold.iter().flatten().cloned());
+                timeout = member.is_ordinary_restart().then_some(RESTART_TIMEOUT);
             }
-            LocalState::Member(member) => (Vec::new(), member.has_run && phase == Phase::Starting),
-            _ => (Vec::new(), false),
-        };
-        let here = list.get(&self.name).map_or("", String::as_str);
-        let unlisted = held.iter().chain(&also).filter(|it| !list.values().any(|listed| overlap(listed, it)));
-        let addresses: BTreeSet<&String> = list.values().chain(unlisted).filter(|it| *it != here).collect();
-        let look = async |address: &String| {
-            let looking = self.prober.look(address, identity.as_ref().map(|identity| (identity, here)));
-            let (mut peer, context) = match is_hurried {
-                true => clock::timeout(&*self.clock, START_TIMEOUT, looking).await.ok()?.ok()?,
-                false => looking.await.ok()?,
-            };
-            peer.is_recovering |= context.starts_with(BEGINS_ALONE);
-            peer.has_seen_cluster = context.starts_with(HAS_SEEN_CLUSTER);
-            // A list without names has the addresses in their place.
-            peer.has_listed_name =
-                [&(self.naming.read)(&context), address].iter().any(|it| list.get(*it) == Some(address));
-            Some(peer)
-        };
-        let mut sights: Vec<ProbedPeer> =
-            join_all(addresses.into_iter().map(look)).await.into_iter().flatten().collect();
-        if let LocalState::Member(MemberState {
-            cluster,
-            has_run,
-            phase: Phase::Starting | Phase::Left { .. },
-            ..
-        }) = own
-        {
-            for peer in &mut sights {
-                if let Some(parent) = peer.parent.filter(|parent| parent.cluster == cluster) {
-                    peer.contains_own = self.is_contained(parent.kept).await;
+            also.retain(|address| !list.values().any(|listed| overlap(listed, address)));
+            let addresses: BTreeSet<&String> =
+                list.values().chain(&also).filter(|it| *it != self.own_address(&list)).collect();
+            let probes =
+                addresses.into_iter().map(|address| self.probe(address, &list, identity.as_ref(), timeout));
+            let mut peers: Vec<ProbedPeer> = join_all(probes).await.into_iter().flatten().collect();
+
+            // The files of a running member cannot be read.
+            if let LocalState::Member(member) = &mut own
+                && !matches!(phase, Phase::Running { .. })
+            {
+                for peer in &mut peers {
+                    self.compare_logs(member, peer).await?;
                 }
-                if peer.says_removed && has_run && !crate::mutant!("removal-uncompared") {
-                    let own = self.read(containment::outline).await.map_err(|error| {
-                        StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
-                    })?;
-                    peer.has_other_history = own.contradicts(&peer.outline);
-                }
+                self.count_voters(member, &peers, &list).await;
             }
+            Ok(View::new(own, list, peers))
+        })
+    }
+
+    fn own_address<'a>(&self, list: &'a List) -> &'a str {
+        list.get(&self.name).map_or("", String::as_str)
+    }
+
+    async fn probe(
+        &self,
+        address: &String,
+        list: &List,
+        identity: Option<&Identity>,
+        timeout: Option<Duration>,
+    ) -> Option<ProbedPeer> {
+        let probing = self.prober.look(address, identity.map(|identity| (identity, self.own_address(list))));
+        let (mut peer, context) = match timeout {
+            Some(timeout) => clock::timeout(&*self.clock, timeout, probing).await.ok()?.ok()?,
+            None => probing.await.ok()?,
+        };
+        match Announcement::decode(&context) {
+            Some(Announcement::BeginsAlone) => peer.is_recovering = true,
+            Some(Announcement::HasSeenCluster) => peer.has_seen_cluster = true,
+            None => {}
         }
-        if let LocalState::Member(member @ MemberState { has_founded_alone: true, has_run: true, .. }) =
-            &mut own
-            && !matches!(phase, Phase::Running { .. })
-            && sights.iter().any(|it| it.cluster.is_some_and(|other| other != member.cluster))
-            && !crate::mutant!("founder-counts-alone")
-        {
+        // A list without names has the addresses in their place.
+        let name = (self.naming.read)(&context);
+        peer.has_listed_name = list.get(&name) == Some(address) || list.get(address) == Some(address);
+        Some(peer)
+    }
+
+    /// If the peer's cluster has replaced or removed this member, finds out whether it has all of this member's writes.
+    async fn compare_logs(&self, own: &MemberState, peer: &mut ProbedPeer) -> Result<(), StartError> {
+        if let Some(parent) = peer.parent.filter(|parent| parent.cluster == own.cluster) {
+            peer.contains_own =
+                self.read(move |dir| dir.is_contained(parent.kept)).await.unwrap_or_else(|error| {
+                    tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
+                    false
+                });
+        }
+        if peer.says_removed && own.has_run && !crate::mutant!("removal-uncompared") {
+            let fingerprints = self.read(|dir| dir.fingerprints()).await.map_err(|error| {
+                StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
+            })?;
+            peer.has_other_history = fingerprints.contradicts(&peer.outline);
+        }
+        Ok(())
+    }
+
+    /// A cluster that began with one member may have grown since. Beside another cluster, its size decides which of them halts.
+    async fn count_voters(&self, own: &mut MemberState, peers: &[ProbedPeer], list: &List) {
+        let meets_another = peers.iter().any(|peer| peer.cluster.is_some_and(|other| other != own.cluster));
+        if own.has_founded_alone && own.has_run && meets_another && !crate::mutant!("founder-counts-alone") {
             // In doubt it starts, and decides when it knows its configuration.
-            member.voters = self.read(containment::stored_voters).await.unwrap_or(list.len());
+            own.voters = self.read(|dir| dir.voters()).await.unwrap_or(list.len());
         }
-        Ok(View::new(own, list, sights))
     }
 
-    async fn own(&self, identity: Option<&Identity>, phase: Phase) -> Result<LocalState, StartError> {
-        let Some((record, has_run)) = identity.and_then(|it| Some((it.cluster.as_ref()?, it.log_created)))
-        else {
-            let disk = self.dir.disk().clone();
-            let has_backup = self.on_disk(move |_, dir| {
-                let path = restore_dir(dir);
-                let is_begun =
-                    crate::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
-                Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
-            });
-            return Ok(if has_backup.await? { LocalState::Backup } else { LocalState::Empty });
+    async fn local_state(&self, identity: Option<&Identity>, phase: Phase) -> Result<LocalState, StartError> {
+        let Some(Identity { member, cluster: Some(record), log_created, .. }) = identity else {
+            return Ok(if self.has_backup().await? { LocalState::Backup } else { LocalState::Empty });
         };
-        let mut member = MemberState::default();
-        (member.cluster, member.parent) = (record.cluster, lineage::parent(record));
-        member.has_founded_alone = record.members.keys().eq(identity.map(|it| &it.member));
-        (member.has_run, member.phase) = (has_run, phase);
-        member.hold = self.hold().await?.map(|hold| hold.addresses);
-        Ok(LocalState::Member(member))
+        Ok(LocalState::Member(MemberState {
+            cluster: record.cluster,
+            parent: lineage::parent(record),
+            has_founded_alone: record.members.keys().eq([member]),
+            voters: 0,
+            has_run: *log_created,
+            hold: self.halt_marker().await?.map(|marker| marker.addresses),
+            phase,
+        }))
+    }
+
+    /// An interrupted restore has left only temporary files, and does not count.
+    async fn has_backup(&self) -> Result<bool, StartError> {
+        let disk = Arc::clone(self.dir.shared_disk());
+        let has_backup = self.on_disk(move |_, dir| {
+            let path = restore_dir(dir);
+            let is_begun =
+                crate::mutant!("half-restored-forms") && disk.list(&path).is_ok_and(|it| !it.is_empty());
+            Ok(is_begun || !snapshot::files(&disk, &path)?.is_empty())
+        });
+        has_backup.await
     }
 
     async fn read<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&D) -> Result<T, D::Error> + Send + 'static,
-    ) -> Result<T, String> {
-        let dir = self.dir.clone();
-        let read = run_on(&*self.worker, move || job(&dir).map_err(|it| it.to_string()));
-        read.await.unwrap_or_else(|| Err(PANICKED.to_owned()))
-    }
-
-    async fn is_contained(&self, kept: LogId) -> bool {
-        self.read(move |dir| containment::is_contained(dir, kept)).await.unwrap_or_else(|error| {
-            tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
-            false
-        })
+        job: impl FnOnce(&dyn MemberDir) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let dir = Arc::clone(&self.dir);
+        run_on(&*self.worker, move || job(&*dir)).await.unwrap_or_else(|| Err(io::Error::other(PANICKED)))
     }
 }

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::Healer;
+use super::Supervisor;
 use crate::clock::{self, BoxFuture, Monotonic};
 use crate::core::{Change, Configuration, Index, Member, NodeId, Status};
 use crate::node::RaftHandle;
-use crate::recovery::Recoverable;
 use crate::supervisor::decide::{List, Naming, Situation};
 
 /// The time between two rounds.
@@ -46,16 +45,22 @@ pub fn next_id(configuration: &Configuration) -> NodeId {
     NodeId(used.map(|id| id.0).max().unwrap_or(0).saturating_add(1))
 }
 
-pub(super) async fn run<D: Recoverable, R: Send + 'static>(
-    healer: &Healer<D>,
+pub(super) async fn run<R: Send + 'static>(
+    supervisor: &Supervisor,
     raft: &RaftHandle<R>,
     leader: &dyn Leader,
 ) -> Infallible {
-    let mut rounds =
-        Rounds { healer, raft, leader, last: None, arrivals: Arrivals::default(), warnings: BTreeSet::new() };
+    let mut rounds = Rounds {
+        supervisor,
+        raft,
+        leader,
+        last: None,
+        arrivals: Arrivals::default(),
+        warnings: BTreeSet::new(),
+    };
     let mut warned = BTreeSet::new();
     loop {
-        clock::sleep(&*healer.clock, PAUSE).await;
+        clock::sleep(&*supervisor.clock, PAUSE).await;
         if !leader.leads() {
             rounds.last = None;
             continue;
@@ -91,8 +96,8 @@ impl Arrivals {
     }
 }
 
-struct Rounds<'a, D, R> {
-    healer: &'a Healer<D>,
+struct Rounds<'a, R> {
+    supervisor: &'a Supervisor,
     raft: &'a RaftHandle<R>,
     leader: &'a dyn Leader,
     /// The list and the commit index in the last round.
@@ -102,9 +107,9 @@ struct Rounds<'a, D, R> {
     warnings: BTreeSet<String>,
 }
 
-impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
+impl<R: Send + 'static> Rounds<'_, R> {
     async fn run_one(&mut self) {
-        let list = match self.healer.list().await {
+        let list = match self.supervisor.list().await {
             Ok(list) => list,
             Err(reason) => {
                 self.warnings.insert(format!("nothing is changed until the list can be read: {reason}"));
@@ -121,10 +126,10 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
             return;
         }
         let mut situation = self.situation(configuration, &list, &status, committed);
-        let election_timeout = self.healer.tick.saturating_mul(self.healer.election_timeout_ticks);
+        let election_timeout = self.supervisor.tick.saturating_mul(self.supervisor.election_timeout_ticks);
         let starting = self.arrivals.starting(
             configuration,
-            self.healer.clock.now(),
+            self.supervisor.clock.now(),
             election_timeout * SILENT_TIMEOUTS,
         );
         situation.silent.retain(|id| !starting.contains(id));
@@ -144,7 +149,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
             return;
         }
         let steps: Vec<String> =
-            changes.iter().map(|change| describe(change, configuration, self.healer.naming)).collect();
+            changes.iter().map(|change| describe(change, configuration, self.supervisor.naming)).collect();
         let steps = steps.join(", ");
         crate::steps::task_step("healing/changes-planned").await;
         match self.leader.change(changes, membership.index).await {
@@ -161,7 +166,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
         status: &Status,
         committed: Index,
     ) -> Situation<'a> {
-        let timeout_ticks = self.healer.election_timeout_ticks;
+        let timeout_ticks = self.supervisor.election_timeout_ticks;
         let peers = || status.peers.iter();
         let silent = peers().filter(|peer| peer.silent_ticks / SILENT_TIMEOUTS >= timeout_ticks);
         let caught_up = peers().filter(|peer| {
@@ -170,7 +175,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
         Situation {
             configuration,
             list,
-            naming: self.healer.naming,
+            naming: self.supervisor.naming,
             silent: silent.map(|peer| peer.id).collect(),
             caught_up: caught_up.map(|peer| peer.id).chain([status.id]).collect(),
         }
@@ -178,7 +183,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
 
     /// Contacts all vacancies, and adds the nodes that wait there.
     async fn admissions(&mut self, situation: &Situation<'_>) -> Vec<Change> {
-        let asked = situation.vacancies().map(|(_, address)| self.healer.prober.identify(address));
+        let asked = situation.vacancies().map(|(_, address)| self.supervisor.prober.identify(address));
         let answers = join_all(asked).await;
         let found: Vec<_> = answers.iter().flatten().collect();
         let is_outnumbered = self.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
@@ -192,7 +197,7 @@ impl<D: Recoverable, R: Send + 'static> Rounds<'_, D, R> {
                     continue;
                 }
             };
-            let found = (self.healer.naming.read)(&node.context);
+            let found = (self.supervisor.naming.read)(&node.context);
             if found != *name {
                 self.warnings
                     .insert(format!("{name} is listed at {address}, but the node there is {found:?}"));

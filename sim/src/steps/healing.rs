@@ -1,7 +1,8 @@
-//! The process on a pod: what `raftkv serve --self-healing` does, and a client that writes through its member.
+//! The process on a pod: the supervisor that `raftkv serve` runs, and a client that writes through its member.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,19 +11,20 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kv::backup::{self, REVISION_BUMP};
 use kv::command::{KeyRange, Operation, Put, Range, Response};
-use kv::recovery::{DataDir, Recovery};
-use kv::server::{
-    Api, FrontEnd, Guard, Healing, Node, NodeSetup, Port, RecoveryRequest, RestoreBackup, ServerOptions,
-    StartRecovery,
-};
+use kv::internal::{Host, supervise};
+use kv::recovery::{DataDir, Plan, Recovery};
+use kv::server::{Api, FrontEnd, Node, NodeSetup, Port, ServerOptions};
 use kv::state_machine::{KvOptions, KvReader};
 use kv::store::{MemoryDisk, StoreKind};
 use kv::wire::Contact;
 use raft::clock::timeout;
 use raft::core::{Index, Member, NodeId};
+use raft::datadir::RecoveryRequest;
 use raft::disk::{Disk, SharedDisk};
 use raft::net::{BoxStream, Remote};
-use raft::node::{Environment, StopReason};
+use raft::node::{NodeOptions, StopReason};
+use raft::supervisor::decide::{Bootstrap, BootstrapIntent};
+use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing};
 use sim_engine::operator::small_node::{self, DATA_DIR};
 use sim_engine::operator::{Keys, Pods, Service, Volume, name};
 
@@ -100,85 +102,108 @@ impl Deref for Processes {
     }
 }
 
+/// One process, as the store's supervisor sees it.
+struct Process<'a> {
+    pods: &'a Processes,
+    pod: usize,
+    dir: DataDir,
+}
+
+impl Host for Process<'_> {
+    fn dir_to_recover(&self) -> DataDir {
+        self.dir.clone()
+    }
+
+    fn recovering(&self, _: &Plan) {
+        self.pods.note(&format!("p{} recovers", self.pod));
+    }
+
+    /// The store is not on the simulated disk, so a recovery cannot remove it.
+    fn prepared(&self, _: &NodeOptions) {
+        self.pods.configure(self.pod, |it| {
+            if it.volume.identity().is_none_or(|identity| !identity.log_created) {
+                it.volume.store.clear();
+            }
+        });
+    }
+
+    fn started(&self, node: &Node) {
+        self.pods.started(self.pod, node.raft(), node.reader().clone());
+    }
+
+    fn serve<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Infallible> {
+        Box::pin(self.pods.write(self.pod, node))
+    }
+
+    fn stopping(&self, _: &StopReason) {
+        let may_move_files = self.pods.configure(self.pod, |it| it.heals);
+        self.pods.ended(self.pod, may_move_files);
+    }
+}
+
 impl Processes {
     async fn serve(&self, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {
-        let (environment, setup) = (self.environment(pod, seed, disk), self.setup(pod, seed));
-        let (own, list, is_forced, heals, (founding, cluster)) =
-            self.configure(pod, |it| (name(it.name), it.list.clone(), it.is_forced, it.heals, it.founding));
-        let recovery = StartRecovery {
-            dir: DataDir::new(environment.disk.clone(), DATA_DIR.into(), setup.kv),
-            listen: setup.raft.listen,
-            addresses: list.values().cloned().collect(),
-            peer: setup.raft.peer,
-            environment: environment.clone(),
-            seed,
-        };
-        recovery
-            .run(is_forced.then_some(RecoveryRequest::Forced), |_| self.note(&format!("p{pod} recovers")))
-            .await?;
-        self.renew_store(pod);
-        if !heals {
-            let others: Vec<String> =
-                list.into_iter().filter(|(name, _)| *name != own).map(|(_, at)| at).collect();
-            return Box::pin(self.serve_guarded(pod, seed, &others, environment)).await;
+        let environment = self.environment(pod, seed, disk);
+        let mut setup = self.served(pod, seed);
+        let intent = self.intent(pod, environment.disk.clone());
+        if matches!(intent.members, Members::ByAddress) {
+            self.number_members(pod, &mut setup);
         }
-        let restore = self.restorer(pod, environment.disk.clone());
+        let dir = DataDir::new(environment.disk.clone(), DATA_DIR.into(), setup.kv.clone());
+        let process = Process { pods: self, pod, dir };
+        let ended = supervise(intent, &setup, &environment, &process, Box::pin(std::future::pending())).await;
+        let reason = ended.map_err(|failure| failure.to_string())?;
+        if *reason == StopReason::Removed {
+            return Ok(());
+        }
+        self.ended(pod, false);
+        Err(reason.to_string())
+    }
+
+    /// What the pod's flags say.
+    fn intent(&self, pod: usize, disk: SharedDisk) -> Intent {
         let pods = self.0.clone();
-        // Each round begins here, also the one after the files were set aside.
+        // Each round begins here, also the one after a quarantine.
         let list = Arc::new(move || {
             pods.configure(pod, |it| {
                 follow_files(&it.volume);
                 Ok(it.list.clone())
             })
         });
-        let healing = Healing::new(own, list, &self.setup(pod, seed), environment)
-            .founding(founding, cluster)
-            .restoring(restore);
-        loop {
-            let node = healing.start(&self.served(pod, seed)).await.map_err(|error| error.to_string())?;
-            self.started(pod, node.raft(), node.reader().clone());
-            let reason = tokio::select! {
-                biased;
-                reason = healing.run(&node) => reason,
-                never = self.write(pod, &node) => match never {},
+        let restore = Some(self.restorer(pod, disk));
+        self.configure(pod, |it| {
+            let name = name(it.name);
+            let (founding, cluster) = it.founding;
+            let bootstrap = match founding {
+                Bootstrap::Restore => BootstrapIntent::Restore { by: name.clone() },
+                Bootstrap::Never => BootstrapIntent::BackupsExist { advice: "there are backups".to_owned() },
+                _ => BootstrapIntent::New,
             };
-            self.ended(pod, *reason == StopReason::Removed);
-            if *reason != StopReason::Removed {
-                return Err(reason.to_string());
+            let mut others = it.list.clone();
+            others.remove(&name);
+            let healing = SelfHealing { name, list, bootstrap, cluster, restore };
+            Intent {
+                members: if it.heals { Members::SelfHealing(healing) } else { Members::ByAddress },
+                others: others.into_values().collect(),
+                recover: it.is_forced.then_some(RecoveryRequest::Forced),
             }
-            if !healing.set_aside(node).await.map_err(|error| error.to_string())? {
-                return Ok(());
-            }
-        }
+        })
     }
 
-    /// A member without self-healing.
-    async fn serve_guarded(
-        &self,
-        pod: usize,
-        seed: u64,
-        others: &[String],
-        environment: Environment,
-    ) -> Result<(), String> {
-        let identity = self.configure(pod, |it| it.volume.identity()).expect("it is a member");
-        let (mut setup, id) = (self.served(pod, seed), identity.member);
-        setup.raft.members = setup.raft.members.into_values().map(|own| (id, own)).collect();
-        setup.raft.join = identity.cluster.is_some_and(|record| !record.members.contains_key(&id));
-        setup.server.clients = setup.server.clients.into_values().map(|own| (id, own)).collect();
-        (setup.raft.core.id, setup.server.id, setup.raft.overrides) = (id, id, false);
-        let guard = Guard::new(others, &setup, environment);
-        let node = guard.start(&setup).await.map_err(|error| error.to_string())?;
-        self.started(pod, node.raft(), node.reader().clone());
-        let reason = tokio::select! {
-            biased;
-            reason = guard.run(&node) => reason,
-            never = self.write(pod, &node) => match never {},
-        };
-        self.ended(pod, false);
-        if *reason != StopReason::Removed {
-            return Err(reason.to_string());
-        }
-        guard.confirm_removal(node).await.map_err(|error| error.to_string())
+    /// As etcd's flags do it: a member has its stored id, and the others are numbered in the order of the list.
+    fn number_members(&self, pod: usize, setup: &mut NodeSetup) {
+        let options = &mut setup.raft;
+        let own = options.members.remove(&options.core.id).unwrap_or_default();
+        self.configure(pod, |it| match it.volume.identity().filter(|identity| identity.cluster.is_some()) {
+            Some(identity) => options.core.id = identity.member,
+            None => {
+                options.members = (1..).map(NodeId).zip(it.list.values().map(Member::at)).collect();
+                options.core.id = NodeId(pod as u64 + 1);
+                options.join = it.founding.0 == Bootstrap::Never;
+            }
+        });
+        options.members.insert(options.core.id, own);
+        options.overrides = false;
     }
 
     /// The setup of a node that clients use.
@@ -197,11 +222,9 @@ impl Processes {
         Arc::new(move || {
             pods.note(&format!("p{pod} restores the backup"));
             let path = Path::new("/backup");
-            pods.copy_backup(&*disk, path).map_err(|error| error.to_string())?;
+            pods.copy_backup(&*disk, path)?;
             pods.may_lose_power(pod);
-            backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP)
-                .map(drop)
-                .map_err(|error| error.to_string())
+            backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP).map(drop).map_err(io::Error::other)
         })
     }
 

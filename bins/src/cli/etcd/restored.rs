@@ -15,7 +15,7 @@ use crate::config::units;
 use crate::config::{ConfigError, Overrides};
 
 /// Whether `data_dir` has a backup with which no node has started yet.
-pub(crate) fn is_restored(data_dir: &Path) -> bool {
+fn is_restored(data_dir: &Path) -> bool {
     let disk: raft::disk::SharedDisk = std::sync::Arc::new(raft::disk::RealDisk);
     // The start reports a directory that cannot be read.
     snapshot::files(&disk, &restore_dir(data_dir)).is_ok_and(|files| !files.is_empty())

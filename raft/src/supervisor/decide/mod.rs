@@ -1,8 +1,8 @@
-//! The life cycle of a member that is known by its name: whether it forms a cluster, joins one, serves, recovers, gives up its data or
-//! stops (`docs/adr/0022`).
+//! Every decision in the life of a member, without I/O: whether it bootstraps a cluster, joins one, serves, recovers, quarantines its
+//! files or halts (`docs/adr/0022`).
 //!
-//! [`LifeCycle`] does no I/O. Its caller shows it a [`View`] once per round, and carries out the [`Step`] that it gets. A view has the
-//! member's own disk, the operator's list, and what the listed addresses [answer](crate::formation::Prober::look).
+//! The flags are judged once. Then the supervisor works in *rounds*, four a second until the member runs. It shows [`LifeCycle`] a [`View`], and
+//! carries out the [`Step`] that it gets. A view has the member's own disk, the operator's list, and what the listed addresses answer.
 //!
 //! # Rules
 //!
@@ -10,21 +10,35 @@
 //!
 //! | the member has | its rules | in short |
 //! |---|---|---|
-//! | a restored backup | `bootstrap` | It never joins. It bootstraps, unless it has restored by itself and a cluster has appeared. |
-//! | an empty disk | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
-//! | data | `with_data` | It quarantines its files only if a cluster has all of its writes. Once halted ([`HaltMarker`]), it stays so. |
-//! | data, beside another cluster | `split_brain` | The smaller cluster stops. |
-//! | an order to recover | `preflight` | It is refused beside a majority. Of several such members, the most up-to-date goes on. |
+//! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
+//! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
+//! | a restored backup | `bootstrap`, `first_start` | It never joins. It bootstraps, unless it has restored by itself and a cluster has appeared. |
+//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. |
+//! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
+//! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. Of several such members, the most up-to-date goes on. |
 //!
-//! To bootstrap is [`Step::Form`], and to quarantine [`Step::SetAside`]. [`Step::Stop`] halts, and [`Step::Stay`] keeps a member halted.
+//! # Released names
+//!
+//! Fields and variants cannot be renamed. In the field's terms:
+//!
+//! | name | term |
+//! |---|---|
+//! | [`Step::Form`], `founding` | bootstrap |
+//! | [`Step::SetAside`] | quarantine |
+//! | [`Conflict`] | split brain |
+//! | [`Step::Stop`], [`Step::Stay`], `hold` | halt, stay halted, [halt marker](crate::datadir::HaltMarker) |
+//! | `sights`, `outline` | probed peers, log fingerprints |
 //!
 //! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rules exhaustively.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 mod bootstrap;
+mod first_start;
 mod members;
 mod preflight;
+mod recovery_request;
+mod role;
 mod split_brain;
 mod step;
 mod view;
@@ -33,7 +47,14 @@ mod with_data;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
+pub use first_start::{BootstrapIntent, DeadEnd};
+pub(crate) use first_start::{
+    DiskState, LoneStart, ManualStart, Progress, bootstrap_policy, lone_start, manual_start,
+};
 pub use members::{Naming, Situation};
+pub(crate) use recovery_request::{REFUSALS_MAX, Verdict, after_refusal, judge_request};
+pub use role::NO_ID;
+pub(crate) use role::{Kind, Role};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
@@ -42,7 +63,7 @@ pub use view::{
 /// The decisions of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LifeCycle {
-    options: StartOptions,
+    pub(crate) options: StartOptions,
     /// The list of the last round.
     list: List,
     /// The rounds in a row with that list, and without another member that is about to recover.

@@ -2,30 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use super::{Cause, Conflict, MemberState, ProbedPeer, View};
+use super::{Cause, Conflict, MemberState, ProbedPeer, StartOptions, View};
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 
 /// A member that has bootstrapped alone may still be the only voter, and acknowledges writes as soon as it runs. So it looks for a
 /// [`second_cluster`] before it starts. Other members look for one while they run.
-pub(super) fn before_start(own: &MemberState, view: &View) -> Option<Conflict> {
-    let needless = needless_recovery(own, view);
-    if needless.is_none() && own.has_founded_alone { second_cluster(own, view) } else { needless }
+pub(super) fn before_start(own: &MemberState, view: &View, options: &StartOptions) -> Option<Conflict> {
+    let needless = needless_recovery(own, view, options);
+    if needless.is_none() && own.has_founded_alone { second_cluster(own, view, options) } else { needless }
 }
 
 /// Another cluster works, and is at least as large. One that the member's cluster has replaced does not count: it stops by itself.
-pub(super) fn second_cluster(own: &MemberState, view: &View) -> Option<Conflict> {
+pub(super) fn second_cluster(own: &MemberState, view: &View, options: &StartOptions) -> Option<Conflict> {
     let size = own_size(own, view);
-    let (cluster, nodes) = other_working_clusters(own, view)
+    let (cluster, nodes) = other_working_clusters(own, view, options)
         .find(|(cluster, nodes)| nodes.len() >= size && !fences(own.cluster, own.parent, *cluster))?;
     (!mutant!("two-clusters-serve")).then(|| Conflict::of(Cause::SecondCluster, cluster, &nodes))
 }
 
 /// The operator has recovered a cluster that still has its majority. The recovered member would stop that cluster as soon as it
 /// runs. So it does not start if it has never run, or if it was the founder and its cluster is no larger.
-fn needless_recovery(own: &MemberState, view: &View) -> Option<Conflict> {
+fn needless_recovery(own: &MemberState, view: &View, options: &StartOptions) -> Option<Conflict> {
     let (cluster, nodes) =
-        other_working_clusters(own, view).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
+        other_working_clusters(own, view, options).find(|(cluster, _)| supersedes(own.cluster, *cluster))?;
     let is_outnumbered =
         own.has_founded_alone && nodes.len() >= own_size(own, view) && !mutant!("recovery-returns");
     (!own.has_run || is_outnumbered).then(|| Conflict::of(Cause::NotLost, cluster, &nodes))
@@ -46,9 +46,10 @@ pub(super) fn by_cluster(peers: &[ProbedPeer]) -> BTreeMap<u128, Vec<&ProbedPeer
 fn other_working_clusters<'a>(
     own: &MemberState,
     view: &'a View,
+    options: &StartOptions,
 ) -> impl Iterator<Item = (u128, Vec<&'a ProbedPeer>)> {
     let mut clusters = by_cluster(&view.sights);
-    clusters.remove(&own.cluster);
+    clusters.retain(|cluster, _| *cluster != own.cluster && may_share_clients(*cluster, own, view, options));
     let majority = view.list.len() / 2 + 1;
     clusters.retain(|_, nodes| {
         nodes.retain(|node| node.has_listed_name);
@@ -57,6 +58,19 @@ fn other_working_clusters<'a>(
         may_have_leader || nodes.iter().any(|node| node.has_leader)
     });
     clusters.into_iter()
+}
+
+/// A cluster at a listed address may have nothing to do with this member, and must not halt it then:
+///
+/// - With self-healing, the operator may have put the list of that cluster here, with the same names.
+/// - Without it, the flags are those of the first start, and their addresses may have been given to others since. So once the member has
+///   run, only a cluster counts that is related to its own by a recovery.
+fn may_share_clients(cluster: u128, own: &MemberState, view: &View, options: &StartOptions) -> bool {
+    if options.heals {
+        !view.is_list_foreign || mutant!("foreign-list-believed")
+    } else {
+        !own.has_run || supersedes(own.cluster, cluster) || supersedes(cluster, own.cluster)
+    }
 }
 
 /// How many nodes count for the member's own cluster. That is at least a majority of its voters, or one stray node could stop a

@@ -15,7 +15,7 @@ pub enum Step {
     Listen,
     /// It waits without an id until a cluster answers.
     Wait(Waiting),
-    /// It takes part in the [formation](crate::formation) of a cluster.
+    /// It [bootstraps](crate::formation) a cluster.
     Form {
         /// Whether it is the only founder. Otherwise all listed members are.
         is_alone: bool,
@@ -27,17 +27,17 @@ pub enum Step {
     },
     /// It restores its backup.
     Restore,
-    /// It starts, or keeps running. A hold ends.
+    /// It starts, or keeps running. A halt marker is removed.
     Serve,
-    /// It stops running, and looks again.
+    /// It stops running, and probes again.
     Leave,
-    /// It moves its files away, and is empty afterwards.
+    /// It quarantines its files, and is empty afterwards.
     SetAside,
-    /// It stops with its data in place, and records a hold.
+    /// It halts: it stops with its data in place, and writes a halt marker.
     Stop(Conflict),
-    /// Its hold stays, so it does not start.
+    /// It stays halted, so it does not start.
     Stay,
-    /// It ends, because the list does not name it.
+    /// It ends, because the list does not name it, or it was removed and has no self-healing.
     Exit,
     /// It becomes the only member of a new cluster.
     Recover,
@@ -50,7 +50,7 @@ pub enum Step {
     },
 }
 
-/// Why an empty member neither forms a cluster nor joins one.
+/// Why an empty member neither bootstraps a cluster nor joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Waiting {
@@ -150,7 +150,7 @@ impl fmt::Display for Objection {
     }
 }
 
-/// Two histories, between which a person must choose.
+/// A split brain: two histories, between which a person must choose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Conflict {
@@ -179,7 +179,7 @@ pub enum Cause {
     SecondCluster,
     /// Those who have removed the member have committed other entries than it has.
     OtherHistory,
-    /// The operator has named another cluster than the member's, which is [`Conflict::cluster`]. That needs no hold.
+    /// The operator has named another cluster than the member's, which is [`Conflict::cluster`]. That needs no halt marker.
     NotWanted,
 }
 

@@ -15,19 +15,36 @@ pub type List = BTreeMap<String, String>;
 pub struct StartOptions {
     /// The member's name in the list.
     pub name: String,
-    /// Which cluster it may form.
+    /// Which cluster it may bootstrap.
     pub founding: Bootstrap,
     /// If set, it only belongs to this cluster or to one that was recovered from it.
     pub cluster: Option<u128>,
-    /// For how many rounds it listens before it forms or recovers a cluster. That must be longer than a member pauses between two calls.
+    /// For how many rounds it listens before it bootstraps or recovers a cluster. That must be longer than a member pauses between two calls.
     pub quiet_rounds: u32,
+    /// Without self-healing, a member never moves its files, and is not followed by another one.
+    pub(crate) heals: bool,
 }
 
 impl StartOptions {
-    /// It forms a cluster with all listed members, after six rounds.
+    /// It bootstraps a cluster with all listed members, after six rounds.
     #[must_use]
     pub const fn new(name: String) -> Self {
-        Self { name, founding: Bootstrap::WithAll, cluster: None, quiet_rounds: 6 }
+        Self { name, founding: Bootstrap::WithAll, cluster: None, quiet_rounds: 6, heals: true }
+    }
+
+    /// The options and the list of a member without self-healing, which knows only the addresses of the `others`. These stand for their
+    /// names. Its own name and address are empty.
+    pub(crate) fn without_names(others: &[String]) -> (Self, List) {
+        let own = String::new();
+        let list = others.iter().chain([&own]).map(|address| (address.clone(), address.clone())).collect();
+        (Self { heals: false, ..Self::new(own) }, list)
+    }
+
+    /// The operator says that the cluster exists. An order to restore still holds.
+    pub(crate) fn forbid_empty_bootstrap(&mut self) {
+        if self.founding != Bootstrap::Restore {
+            self.founding = Bootstrap::Never;
+        }
     }
 
     pub(super) fn allows(&self, cluster: u128) -> bool {
@@ -35,7 +52,7 @@ impl StartOptions {
     }
 }
 
-/// Which cluster a member without one forms if none answers.
+/// Which cluster a member without one bootstraps if none answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Bootstrap {
@@ -61,13 +78,15 @@ pub struct View {
     pub sights: Vec<ProbedPeer>,
     /// Whether a member of some cluster has tried to reach a member at its address.
     pub is_called: bool,
+    /// Whether the member runs, and the list has the address of none of its cluster's members.
+    pub(crate) is_list_foreign: bool,
 }
 
 impl View {
     /// Nobody has called.
     #[must_use]
     pub const fn new(own: LocalState, list: List, sights: Vec<ProbedPeer>) -> Self {
-        Self { own, list, sights, is_called: false }
+        Self { own, list, sights, is_called: false, is_list_foreign: false }
     }
 }
 
@@ -99,10 +118,32 @@ pub struct MemberState {
     pub voters: usize,
     /// Whether it has run in this cluster.
     pub has_run: bool,
-    /// The [addresses](crate::datadir::HaltMarker::addresses) of its hold, if it has one.
+    /// The [addresses](crate::datadir::HaltMarker::addresses) of its halt marker, if it has one.
     pub hold: Option<Vec<String>>,
     /// Whether it runs.
     pub phase: Phase,
+}
+
+/// What a halt marker says.
+pub(super) enum Halt<'a> {
+    /// The member stays halted until the nodes at all of these addresses have given way.
+    Until(&'a [String]),
+    /// Nobody can give way: the histories have diverged, or the marker is damaged. Only a person ends this.
+    ForGood,
+}
+
+impl MemberState {
+    pub(super) fn halt(&self) -> Option<Halt<'_>> {
+        let addresses = self.hold.as_deref()?;
+        Some(if addresses.is_empty() { Halt::ForGood } else { Halt::Until(addresses) })
+    }
+
+    /// Whether it may start without waiting for slow answers. The member that has recovered a cluster may not: as soon as it runs, it
+    /// stops the members of the old one.
+    pub(crate) fn is_ordinary_restart(&self) -> bool {
+        let has_recovered = self.has_founded_alone && self.parent.is_some();
+        self.has_run && self.phase == Phase::Starting && self.hold.is_none() && !has_recovered
+    }
 }
 
 /// Whether a member runs.
@@ -171,13 +212,13 @@ pub struct ProbedPeer {
     pub is_old: bool,
     /// The origin of its cluster, if that is known.
     pub parent: Option<Parent>,
-    /// Whether a committed configuration of its cluster has removed the member that looks.
+    /// Whether a committed configuration of its cluster has removed the member that probes.
     pub says_removed: bool,
     /// What it has committed, if it says that.
     pub outline: Outline,
-    /// Whether that contradicts what the member that looks has committed.
+    /// Whether that contradicts what the member that probes has committed.
     pub has_other_history: bool,
-    /// Whether its cluster was recovered from that of the member that looks, and has all of its writes.
+    /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
     pub contains_own: bool,
     /// Whether it is about to recover its cluster.
     pub is_recovering: bool,

@@ -3,35 +3,50 @@
 //! Its disk may have the only copy of an acknowledged write. So the files are quarantined only if a cluster is known to have all of its
 //! writes. In any other dispute, the member halts with its files in place, and a person decides.
 
+use super::StartOptions;
+use super::view::Halt;
 use super::{Cause, Conflict, LifeCycle, MemberState, Phase, ProbedPeer, Step, View, split_brain};
 use crate::mutant;
 
 impl LifeCycle {
     pub(super) fn with_data(&self, own: &MemberState, view: &View) -> Step {
-        if is_halted_for_good(own) {
+        if matches!(own.halt(), Some(Halt::ForGood)) {
             return Step::Stay;
         }
         if !self.options.allows(own.cluster) {
             return Step::Stop(Conflict::of(Cause::NotWanted, own.cluster, &[]));
         }
         let is_listed = view.list.contains_key(&self.options.name);
-        match own.phase {
-            Phase::Running { .. } => while_running(own, view),
+        let step = match own.phase {
+            Phase::Running { .. } => while_running(own, view, &self.options),
             Phase::Left { .. } if !is_listed => Step::Exit,
-            Phase::Starting | Phase::Left { .. } => while_stopped(own, view, is_listed),
-        }
+            Phase::Starting | Phase::Left { .. } => while_stopped(own, view, &self.options),
+        };
+        if self.options.heals { step } else { without_healing(step, own) }
+    }
+}
+
+/// Without self-healing, a member halts by the same rules, but only the operator moves its files. So a member that was removed, or whose
+/// cluster a recovery has replaced, ends. If it is started again, the first member that it reaches tells it so again.
+fn without_healing(step: Step, own: &MemberState) -> Step {
+    match step {
+        Step::SetAside | Step::Serve if matches!(own.phase, Phase::Left { .. }) => Step::Exit,
+        Step::SetAside if own.halt().is_some() => Step::Stay,
+        Step::SetAside => Step::Serve,
+        step => step,
     }
 }
 
 /// The log of a running member still grows. So it first stops, and only then compares its log with the other side.
-fn while_running(own: &MemberState, view: &View) -> Step {
+fn while_running(own: &MemberState, view: &View, options: &StartOptions) -> Step {
     if is_removed(own, view) || !successors(own, view).is_empty() {
         return Step::Leave;
     }
-    split_brain::second_cluster(own, view).map_or(Step::Serve, Step::Stop)
+    split_brain::second_cluster(own, view, options).map_or(Step::Serve, Step::Stop)
 }
 
-fn while_stopped(own: &MemberState, view: &View, is_listed: bool) -> Step {
+fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step {
+    let is_listed = view.list.contains_key(&options.name);
     if has_diverged(view) {
         return Step::Stop(Conflict::of(Cause::OtherHistory, own.cluster, &[]));
     }
@@ -45,7 +60,7 @@ fn while_stopped(own: &MemberState, view: &View, is_listed: bool) -> Step {
     if is_still_halted(own, view) {
         return Step::Stay;
     }
-    match split_brain::before_start(own, view) {
+    match split_brain::before_start(own, view, options) {
         Some(conflict) if !mutant!("start-asks-nobody") => Step::Stop(conflict),
         _ => Step::Serve,
     }
@@ -84,17 +99,13 @@ fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -
     Some(Conflict::of(cause, newest.cluster?, successors))
 }
 
-/// A halt marker without addresses names nobody who could give way. The histories have diverged, or the marker is damaged.
-fn is_halted_for_good(own: &MemberState) -> bool {
-    own.hold.as_ref().is_some_and(Vec::is_empty)
-}
-
 /// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
 /// each node of that side answers that it is empty, or has joined this member's cluster.
 fn is_still_halted(own: &MemberState, view: &View) -> bool {
+    let Some(Halt::Until(other_side)) = own.halt() else { return false };
     let has_given_way = |address: &String| {
         let mut there = view.sights.iter().filter(|peer| peer.address == *address);
         there.any(|peer| peer.is_empty || peer.cluster == Some(own.cluster))
     };
-    !own.hold.iter().flatten().all(has_given_way) && !mutant!("conflict-forgotten")
+    !other_side.iter().all(has_given_way) && !mutant!("conflict-forgotten")
 }

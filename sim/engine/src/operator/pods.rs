@@ -370,14 +370,6 @@ impl<S: Service> Pods<S> {
         applied
     }
 
-    /// The store is not on the simulated disk, so it does not go with the files of a member.
-    pub fn renew_store(&self, pod: usize) {
-        let volume = &mut self.state.lock().pods[pod].volume;
-        if volume.identity().is_none_or(|identity| !identity.log_created) {
-            volume.store = S::Store::default();
-        }
-    }
-
     /// Stops a pod and gives it another volume, by default an empty one. Returns the one that it had.
     pub(super) fn swap_volume(&self, pod: usize, volume: Option<Volume<S>>) -> Volume<S> {
         self.stop(pod);

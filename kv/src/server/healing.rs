@@ -1,30 +1,23 @@
-//! Runs a [`Node`] with self-healing or without, and recovers at a start. The module `healing` of the crate `raft` does the work.
-
-mod recovery;
+//! The steps of the supervisor that release 0.3.0 offered, for a program that writes its own loop. [`program`](super::program) has the
+//! loop that raftkv runs.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use raft::clock::BoxFuture;
-use raft::core::{Change, Index, Member};
-use raft::healing::{self, Healer, HealingError, Leader, StartFailure};
-use raft::node::{Environment, NodeOptions, StartError, StopReason};
-use raft::supervisor::decide::{Bootstrap, Naming};
+use raft::clock::Clock;
+use raft::datadir;
+use raft::formation::Prober;
+use raft::healing::{self, Healer};
+use raft::node::{Environment, NodeOptions, StopReason};
+use raft::supervisor::Recoverer;
+use raft::supervisor::decide::{Bootstrap, Objection};
+use raft::transport::PeerOptions;
 
 use super::node::{Node, NodeError, NodeSetup};
-use super::service::Service;
-use super::tasks::new_members;
-use crate::recovery::{DataDir, StoreDir};
+use super::program::{NAMING, begin_healing, plan_of, preflight, prepare_recovery, setup_with, store_dir};
+use crate::recovery::{DataDir, Plan, StoreDir};
 use crate::version::ClusterVersion;
-use crate::wire::Contact;
-pub use recovery::{RecoveryRequest, StartRecovery, objection};
-
-const NAMING: Naming = Naming {
-    read: |context| Contact::of(&Member { context: context.clone(), ..Member::default() }).name,
-    write: |name| Contact { name: name.to_owned(), ..Contact::default() }.to_context(),
-};
 
 /// The address for peers of each name.
 pub type MemberList = BTreeMap<String, String>;
@@ -35,10 +28,6 @@ pub type ReadMemberList = Arc<dyn Fn() -> Result<MemberList, String> + Send + Sy
 /// Restores a backup into the data directory. It is called on a worker.
 pub type RestoreBackup = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-fn store_dir(setup: &NodeSetup, environment: &Environment) -> StoreDir {
-    StoreDir(DataDir::new(environment.disk.clone(), setup.raft.data_dir.clone(), setup.kv.clone()))
-}
-
 /// Runs a [`Node`] that is known by its name, and whose cluster heals itself.
 pub struct Healing {
     healer: Healer<StoreDir>,
@@ -46,7 +35,7 @@ pub struct Healing {
 }
 
 impl Healing {
-    /// `name` is the one in the node's own [`Contact`]. `setup` gives the data directory and timeouts.
+    /// `name` is the one in the node's own [`Contact`](crate::wire::Contact). `setup` gives the data directory and timeouts.
     #[must_use]
     pub fn new(name: String, list: ReadMemberList, setup: &NodeSetup, environment: Environment) -> Self {
         let list = Arc::new(move || list().map_err(|why| io::Error::other(why).into()));
@@ -75,27 +64,19 @@ impl Healing {
     /// its history conflicts with that of another cluster. Its files then stay in place.
     pub async fn start(&self, setup: &NodeSetup) -> Result<Node, NodeError> {
         let start = |raft: NodeOptions| {
-            let (mut server, id) = (setup.server.clone(), raft.core.id);
-            let own = raft.members.get(&id).map(Contact::of).unwrap_or_default();
-            let urls = server.clients.remove(&server.id).unwrap_or(own.client);
-            (server.id, server.clients) = (id, [(id, urls)].into());
-            let setup = NodeSetup { raft, kv: setup.kv.clone(), server };
+            let setup = setup_with(setup, raft, true);
             let target = raft::internal::voter_target(&self.healer);
             Node::start_with(ClusterVersion::NEWEST, setup, self.environment.clone(), target)
         };
         let node = self.healer.start(&setup.raft, start).await?;
-        node.server.service.heals.store(true, Ordering::Relaxed);
+        begin_healing(&node);
         Ok(node)
     }
 
     /// Like [`Node::stopped`]. Meanwhile the node heals its cluster whenever it leads. It also counts as removed if it must not run
     /// beside another cluster.
     pub async fn run(&self, node: &Node) -> Arc<StopReason> {
-        let service = &node.server.service;
-        if !node.server.has_front_end() {
-            raft::internal::spawn(new_members::run(Arc::downgrade(service)));
-        }
-        self.healer.run(node.raft(), &**service, node.stopped()).await
+        self.healer.run(node.raft(), &*node.server.service, node.stopped()).await
     }
 
     /// Shuts down a node for which [`run`](Self::run) has returned [`StopReason::Removed`]. Returns whether the list names it, so
@@ -148,37 +129,75 @@ impl Guard {
     }
 }
 
-impl From<HealingError> for NodeError {
-    fn from(error: HealingError) -> Self {
-        Self::Start(error.into())
+/// How a start is asked to recover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecoveryRequest {
+    /// A refusal ends the start, unless other members have the request too.
+    Forced,
+    /// Only if the member is still in this cluster. After a refusal it starts as usual, and ignores the request from then on: the next
+    /// start may be after a power cut, when the others are only late.
+    Of(u128),
+}
+
+/// Prepares a data directory for a start.
+pub struct StartRecovery {
+    /// The directory.
+    pub dir: DataDir,
+    /// Where the member listens for peers.
+    pub listen: String,
+    /// Where other members may be, beside the addresses that it has stored.
+    pub addresses: Vec<String>,
+    /// Timeouts for them.
+    pub peer: PeerOptions,
+    /// The member's clock, network and workers.
+    pub environment: Environment,
+    /// Must be random.
+    pub seed: u64,
+}
+
+impl StartRecovery {
+    /// Completes an interrupted recovery, and follows the request. `show` gets the plan before it is applied. Returns whether the
+    /// member is about to start for the first time as the only one of a new cluster.
+    ///
+    /// # Errors
+    /// The recovery is refused, or has failed. The message is one line for the operator.
+    pub async fn run(&self, request: Option<RecoveryRequest>, show: impl Fn(&Plan)) -> Result<bool, String> {
+        let request = request.map(|request| match request {
+            RecoveryRequest::Forced => datadir::RecoveryRequest::Forced,
+            RecoveryRequest::Of(cluster) => datadir::RecoveryRequest::Of(cluster),
+        });
+        let recoverer = self.recoverer();
+        let found = recoverer.inspect().await.map_err(|error| error.to_string())?;
+        let prepare = prepare_recovery(self.dir.clone());
+        let followed =
+            recoverer.follow(found, request, &prepare, move |recovery| show(plan_of(recovery))).await;
+        followed.map_err(|error| error.to_string())
+    }
+
+    /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
+    /// cluster works at their addresses. Otherwise it starts as usual.
+    ///
+    /// # Errors
+    /// It cannot listen.
+    pub async fn may_begin_alone(&self) -> Result<bool, String> {
+        self.recoverer().may_begin_alone().await.map_err(|error| error.to_string())
+    }
+
+    fn recoverer(&self) -> Recoverer {
+        let Self { dir, listen, addresses, peer, environment, seed } = self;
+        Recoverer::new(
+            Arc::new(StoreDir(dir.clone())),
+            listen.clone(),
+            addresses.clone(),
+            peer.clone(),
+            environment,
+            *seed,
+        )
     }
 }
 
-#[doc(hidden)]
-impl StartFailure for NodeError {
-    fn start_error(&self) -> Option<&StartError> {
-        let Self::Start(error) = self else { return None };
-        Some(error)
-    }
-
-    fn is_of_listening(&self) -> bool {
-        matches!(self, Self::Listen { .. } | Self::Start(StartError::Listen { .. }))
-    }
-}
-
-impl Leader for Service {
-    fn leads(&self) -> bool {
-        self.local.leading().is_ok()
-    }
-
-    /// The previous release must be able to come back, and knows no URLs.
-    fn takes_urls(&self) -> bool {
-        self.local.node().is_some_and(|node| node.reader.cluster_version() >= ClusterVersion::V3)
-    }
-
-    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            self.change_unless_unsafe(changes, expected.0).await.map(drop).map_err(|error| error.to_string())
-        })
-    }
+/// Asks the members that are not among the survivors whether anything speaks against this plan.
+pub async fn objection(plan: &Plan, clock: &dyn Clock, prober: &Prober) -> Option<Objection> {
+    preflight(plan).at_once().run(clock, prober).await.map(|(objection, _)| objection)
 }

@@ -1,0 +1,91 @@
+//! Turns the supervisor's outcome into a message and an exit code. The library's advice is about ids, which etcd's flags do not have.
+
+use std::process::ExitCode;
+
+use kv::server::NodeError;
+use raft::formation::FormationError::{FormedWithout, Removed, Wiped};
+use raft::node::{StartError, StopReason};
+use raft::snapshot::restore_dir;
+use raft::supervisor::{self, PrepareError};
+
+use crate::config::NodeConfig;
+use crate::failure::Failure;
+
+pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<ExitCode, Failure> {
+    match reason {
+        StopReason::Shutdown => {
+            tracing::info!("shut down");
+            Ok(ExitCode::SUCCESS)
+        }
+        // Intended: a service manager must not restart the node.
+        StopReason::Removed => {
+            tracing::warn!("{}", explain_removal(config));
+            Ok(ExitCode::SUCCESS)
+        }
+        StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),
+    }
+}
+
+/// Says why no node runs.
+pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConfig) -> Failure {
+    use supervisor::Failure::{Node, Prepare, Supervisor};
+    match (failure, named(config)) {
+        (
+            Prepare(PrepareError::ClusterExists { address })
+            | Node(NodeError::Start(StartError::Formation(
+                Wiped { address, .. } | FormedWithout { address, .. } | Removed { address, .. },
+            ))),
+            Some((name, own)),
+        ) => cluster_exists(name, own, &address, config),
+        (Supervisor(error), _) => Failure::NotDone(StartError::from(error).to_string()),
+        (failure, _) => Failure::NotDone(failure.to_string()),
+    }
+}
+
+fn cluster_exists(name: &str, own: &str, other: &str, config: &NodeConfig) -> Failure {
+    let dir = config.data_dir.display();
+    if restore_dir(&config.data_dir).exists() {
+        return Failure::NotDone(format!(
+            "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}. A backup starts a new cluster: stop \
+             all members, and restore each of them. A single member needs no backup, but an empty --data-dir"
+        ));
+    }
+    Failure::NotDone(format!(
+        "a cluster runs at {other}, and --data-dir {dir} does not hold the data of a member. If {name} has its data \
+         elsewhere, correct --data-dir. Otherwise {}. Or start all members with --self-healing",
+        how_to_add(name, own, config)
+    ))
+}
+
+fn how_to_add(name: &str, own: &str, config: &NodeConfig) -> String {
+    format!(
+        "run `etcdctl member remove ID` if `etcdctl member list` shows {name}, then `etcdctl member add {name} \
+         --peer-urls={}`, and start it with --initial-cluster-state existing",
+        url(own, config)
+    )
+}
+
+fn url(address: &str, config: &NodeConfig) -> String {
+    let scheme = if config.tls.peers.is_some() { "https" } else { "http" };
+    raft::address::split(address).map(|it| raft::address::url(it, scheme)).collect::<Vec<_>>().join(",")
+}
+
+/// The name and the address of a node whose members are listed by name.
+fn named(config: &NodeConfig) -> Option<(&str, &str)> {
+    Some((config.name.as_deref()?, &config.members.get(&config.id)?.peer))
+}
+
+/// Says how a removed node can come back.
+fn explain_removal(config: &NodeConfig) -> String {
+    let Some((name, own)) = named(config) else { return StopReason::Removed.to_string() };
+    let advice = match config.self_healing {
+        true => "list it in --initial-cluster or its file on all members, and start it".to_owned(),
+        false => format!(
+            "move the files in --data-dir {} elsewhere, {}. Keep them if the cluster was recovered: they may have writes that the \
+             recovery lacks",
+            config.data_dir.display(),
+            how_to_add(name, own, config)
+        ),
+    };
+    format!("this node was removed from the cluster; to add {name} again, {advice}")
+}

@@ -1,0 +1,98 @@
+//! The *recovery marker*, the file `FORCED`. It makes a request to recover act only once.
+//!
+//! Its format is released, and is text for an operator who finds the file. Only this module knows that text.
+
+use std::io;
+use std::path::Path;
+
+use super::remove::{self, Replacement};
+use super::{FORCED, write_new};
+use crate::disk::{Disk, OpenMode};
+
+/// If the request has named a cluster, a line with its id follows.
+const SEEN_LINE: &str = "The last start was asked to recover, so the next one ignores that.\n";
+/// There is one for each refusal.
+const REFUSED_LINE: &str = "A forced start was refused.\n";
+
+/// How much of the file is read.
+const BYTES_MAX: u64 = 1 << 10;
+
+/// How a start is asked to recover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryRequest {
+    /// `--force-new-cluster`.
+    Forced,
+    /// `--recover`: only if the member is still in this cluster.
+    Of(u128),
+}
+
+/// What became of the last start's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RecoveryMarker {
+    /// The member has started with it, whether it has recovered or not.
+    Seen(RecoveryRequest),
+    /// So many forced starts in a row were refused, and have ended.
+    Refused { times: usize },
+}
+
+impl RecoveryMarker {
+    pub(crate) fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
+        let path = dir.join(FORCED);
+        if !disk.exists(&path)? {
+            return Ok(None);
+        }
+        let file = disk.open(&path, OpenMode::Read)?;
+        let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
+        file.read_at(&mut bytes, 0)?;
+        Ok(Some(Self::decode(&String::from_utf8_lossy(&bytes))))
+    }
+
+    /// Writes or removes the file, durably.
+    pub(crate) fn store(marker: Option<Self>, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+        disk.create_dir_all(dir)?;
+        remove::file(disk, &dir.join(FORCED), Replacement::NoData)?;
+        if let Some(marker) = marker {
+            write_new(disk, &dir.join(FORCED), marker.encode().as_bytes())?;
+        }
+        disk.sync_dir(dir)
+    }
+
+    fn encode(self) -> String {
+        match self {
+            Self::Seen(RecoveryRequest::Forced) => SEEN_LINE.to_owned(),
+            Self::Seen(RecoveryRequest::Of(cluster)) => format!("{SEEN_LINE}{cluster:032x}\n"),
+            Self::Refused { times } => REFUSED_LINE.repeat(times),
+        }
+    }
+
+    /// A damaged file counts as a forced start, which is then not repeated.
+    fn decode(text: &str) -> Self {
+        if let times @ 1.. = text.matches(REFUSED_LINE).count() {
+            return Self::Refused { times };
+        }
+        let cluster =
+            text.strip_prefix(SEEN_LINE).and_then(|line| u128::from_str_radix(line.trim_end(), 16).ok());
+        Self::Seen(cluster.map_or(RecoveryRequest::Forced, RecoveryRequest::Of))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_markers_of_release_0_3_keep_their_bytes() {
+        let seen = "The last start was asked to recover, so the next one ignores that.\n";
+        for (marker, text) in [
+            (RecoveryMarker::Seen(RecoveryRequest::Forced), seen.to_owned()),
+            (
+                RecoveryMarker::Seen(RecoveryRequest::Of(0xab)),
+                format!("{seen}000000000000000000000000000000ab\n"),
+            ),
+            (RecoveryMarker::Refused { times: 2 }, "A forced start was refused.\n".repeat(2)),
+        ] {
+            assert_eq!(RecoveryMarker::decode(&text), marker);
+            assert_eq!(marker.encode(), text);
+        }
+    }
+}

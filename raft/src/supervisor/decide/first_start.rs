@@ -1,0 +1,220 @@
+//! What the operator's flags mean for a data directory. This is decided once, before the first probe.
+//!
+//! Flags stay in a unit file or a chart long after the day for which they were set. So none of them may harm a cluster that exists.
+
+use super::view::{Bootstrap, List};
+use crate::mutant;
+
+/// What a data directory has when the process starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskState {
+    /// How far its member has come.
+    pub(crate) progress: Progress,
+    /// Whether a restored or recovered state waits for its first start.
+    pub(crate) has_backup: bool,
+}
+
+/// The steps from an empty directory to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// It has no identity.
+    Blank,
+    /// It has an identity, and may have told others that it is empty. So it may be a founder of their cluster without knowing that yet.
+    Announced,
+    /// It belongs to a cluster, and has no log yet.
+    Admitted {
+        /// How many members that cluster had at first.
+        founders: usize,
+    },
+    /// It has a log.
+    HasRun,
+}
+
+impl DiskState {
+    pub(crate) const fn is_member(self) -> bool {
+        matches!(self.progress, Progress::Admitted { .. } | Progress::HasRun)
+    }
+}
+
+/// What the operator wants of a self-healing member that has no data, if no cluster answers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootstrapIntent {
+    /// It bootstraps a cluster with all listed members.
+    New,
+    /// One member restores a backup, as a cluster of one. The others join it, so they need no copy of the file.
+    Restore {
+        /// The name of that member.
+        by: String,
+    },
+    /// A cluster has written backups, so an empty one would hide the loss of its data.
+    BackupsExist {
+        /// Tells the operator how to restore or abandon them.
+        advice: String,
+    },
+    /// A program has chosen for itself.
+    Given(Bootstrap),
+}
+
+impl BootstrapIntent {
+    /// Whether [`bootstrap_policy`] looks at the list.
+    pub(crate) const fn needs_list(&self, disk: DiskState) -> bool {
+        matches!(self, Self::Restore { .. } | Self::BackupsExist { .. }) && !disk.is_member()
+    }
+}
+
+/// Flags with which a member would wait for ever.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeadEnd {
+    /// It is limited to one cluster, and would restore another.
+    #[error("a restored backup forms a new cluster, which --cluster-id forbids; remove that option")]
+    PinnedRestore,
+    /// It would wait for this member, which does not exist.
+    #[error("--restore names {0}, which is not listed")]
+    UnlistedRestorer(String),
+    /// It must not bootstrap, and has nobody to join. This is the advice.
+    #[error("{0}")]
+    AloneWithBackups(String),
+}
+
+/// Which cluster the member `name` may bootstrap. That matters for a member with data too: it is empty after a quarantine.
+pub(crate) fn bootstrap_policy(
+    intent: &BootstrapIntent,
+    name: &str,
+    pinned_cluster: Option<u128>,
+    disk: DiskState,
+    list: &List,
+) -> Result<Bootstrap, DeadEnd> {
+    if !disk.is_member()
+        && let Some(dead_end) = dead_end(intent, pinned_cluster.is_some(), disk.has_backup, list)
+    {
+        return Err(dead_end);
+    }
+    Ok(match intent {
+        BootstrapIntent::Given(policy) => *policy,
+        BootstrapIntent::Restore { by } if by == name => Bootstrap::Restore,
+        BootstrapIntent::Restore { .. } => Bootstrap::Never,
+        // With a restored backup, the operator has already followed the advice.
+        BootstrapIntent::BackupsExist { .. } if !disk.has_backup && !mutant!("backups-unguarded") => {
+            Bootstrap::Never
+        }
+        _ => Bootstrap::WithAll,
+    })
+}
+
+/// A member without data ends at once if waiting cannot help. A member with data serves, whatever these flags say.
+fn dead_end(intent: &BootstrapIntent, is_pinned: bool, has_backup: bool, list: &List) -> Option<DeadEnd> {
+    let restores = has_backup || matches!(intent, BootstrapIntent::Restore { .. });
+    match intent {
+        BootstrapIntent::Given(_) => None,
+        _ if is_pinned && restores => Some(DeadEnd::PinnedRestore),
+        BootstrapIntent::Restore { by } if !list.contains_key(by) => {
+            Some(DeadEnd::UnlistedRestorer(by.clone()))
+        }
+        BootstrapIntent::BackupsExist { advice } if !has_backup && list.len() == 1 => {
+            Some(DeadEnd::AloneWithBackups(advice.clone()))
+        }
+        _ => None,
+    }
+}
+
+/// What becomes of the order to be the only member of a new cluster, apart from a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoneStart {
+    /// It has a log, so the order asks for a recovery (`recovery_request`). Or it is alone anyway.
+    Needless,
+    /// It is refused. The path may be wrong, or the flag is on all members, and an empty cluster would look like lost data.
+    NoData,
+    /// It has a backup. It begins alone unless a cluster works, or another member has the same order (`bootstrap`).
+    AfterPreflight,
+    /// An interrupted start has decided already.
+    Decided { is_alone: bool },
+}
+
+/// `has_others`: the flags list other members, or say that the cluster exists.
+pub(crate) fn lone_start(disk: DiskState, has_others: bool) -> LoneStart {
+    match disk.progress {
+        Progress::HasRun => LoneStart::Needless,
+        Progress::Admitted { founders } if disk.has_backup => LoneStart::Decided { is_alone: founders == 1 },
+        _ if disk.has_backup && mutant!("lone-start-unprobed") => LoneStart::Decided { is_alone: true },
+        _ if disk.has_backup => LoneStart::AfterPreflight,
+        _ if has_others => LoneStart::NoData,
+        _ => LoneStart::Needless,
+    }
+}
+
+/// How a member begins whom the operator adds by its address, without self-healing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ManualStart {
+    /// It waits until a listed member knows its address, and joins with the id that it has there.
+    Join,
+    /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. Otherwise it bootstraps.
+    BootstrapUnlessClusterAnswers,
+    /// It starts with the id in its options.
+    AsConfigured,
+}
+
+/// `joins`: the operator says that the cluster exists.
+pub(crate) fn manual_start(disk: DiskState, joins: bool, has_others: bool) -> ManualStart {
+    match disk.progress {
+        Progress::Admitted { .. } | Progress::HasRun => ManualStart::AsConfigured,
+        _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
+        Progress::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
+        Progress::Blank | Progress::Announced => ManualStart::AsConfigured,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all_disks() -> Vec<DiskState> {
+        use Progress::*;
+        let steps = [Blank, Announced, Admitted { founders: 1 }, Admitted { founders: 3 }, HasRun];
+        steps.map(|progress| [false, true].map(|has_backup| DiskState { progress, has_backup })).concat()
+    }
+
+    #[test]
+    fn no_flags_stop_a_member_with_data_or_bootstrap_an_empty_cluster_beside_backups() {
+        let restore = |by: &str| BootstrapIntent::Restore { by: by.to_owned() };
+        let guarded = BootstrapIntent::BackupsExist { advice: String::new() };
+        for intent in [BootstrapIntent::New, restore("a"), restore("b"), guarded] {
+            for disk in all_disks() {
+                for (names, pinned) in [("a", None), ("abc", None), ("a", Some(7)), ("abc", Some(7))] {
+                    let list = names.chars().map(|name| (name.to_string(), String::new())).collect();
+                    let case = format!("{intent:?}, {disk:?}, {names}, {pinned:?}");
+                    let Ok(policy) = bootstrap_policy(&intent, "a", pinned, disk, &list) else {
+                        assert!(!disk.is_member() && (pinned.is_some() || names == "a"), "{case}");
+                        continue;
+                    };
+                    assert_eq!(policy == Bootstrap::Restore, intent == restore("a"), "{case}");
+                    if !disk.has_backup {
+                        assert_eq!(policy == Bootstrap::WithAll, intent == BootstrapIntent::New, "{case}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn beside_others_a_member_begins_alone_only_with_a_backup_and_after_a_probe() {
+        for disk in all_disks() {
+            match lone_start(disk, true) {
+                LoneStart::Needless => assert_eq!(disk.progress, Progress::HasRun),
+                LoneStart::NoData => assert!(!disk.has_backup),
+                LoneStart::AfterPreflight => assert!(disk.has_backup && !disk.is_member()),
+                LoneStart::Decided { is_alone } => {
+                    assert_eq!(is_alone, disk.progress == Progress::Admitted { founders: 1 });
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_node_without_a_cluster_asks_for_its_id_and_only_a_blank_one_is_refused() {
+        for disk in all_disks() {
+            assert_eq!(manual_start(disk, true, true) == ManualStart::Join, !disk.is_member());
+            let is_probed = manual_start(disk, false, true) == ManualStart::BootstrapUnlessClusterAnswers;
+            assert_eq!(is_probed, disk.progress == Progress::Blank);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Whether a start follows a request to recover. If it does, `preflight` can still refuse.
+//!
+//! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
+//! the next restart. Here a request acts once: a marker says that the last start had it, and a start without it removes the marker.
+
+use crate::datadir::{RecoveryMarker, RecoveryRequest};
+use crate::mutant;
+
+/// After so many refusals, a forced start is an ordinary one. A person repeats a refused start after stopping the others. But systemd
+/// would repeat it until they happen to be silent.
+pub(crate) const REFUSALS_MAX: usize = 3;
+
+/// What a start does about its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It tries to recover, and records the request.
+    Attempt,
+    /// It has no data, and only records the request. It may join that cluster, and the request is then older than its disk.
+    Record,
+    /// The last start had it too. The marker stays.
+    UsedUp,
+    /// It names another cluster, usually the one that this member has recovered. That counts as no request.
+    OtherCluster { named: u128, own: u128 },
+}
+
+/// `cluster` is that of the member, if it has a log.
+pub(crate) fn judge_request(
+    request: RecoveryRequest,
+    cluster: Option<u128>,
+    marker: Option<RecoveryMarker>,
+) -> Verdict {
+    match (request, cluster) {
+        (RecoveryRequest::Of(named), Some(own)) if named != own => Verdict::OtherCluster { named, own },
+        _ if marker.is_some_and(|it| uses_up(it, request)) && !mutant!("force-repeats") => Verdict::UsedUp,
+        (_, Some(_)) => Verdict::Attempt,
+        (_, None) => Verdict::Record,
+    }
+}
+
+/// A request that names a cluster cannot recover twice, because a recovery changes the cluster. A forced one can, so any doubt uses it up.
+fn uses_up(marker: RecoveryMarker, request: RecoveryRequest) -> bool {
+    match (request, marker) {
+        (RecoveryRequest::Of(_), marker) => marker == RecoveryMarker::Seen(request),
+        (RecoveryRequest::Forced, RecoveryMarker::Refused { times }) => {
+            times >= REFUSALS_MAX && !mutant!("refusal-stays-armed")
+        }
+        (RecoveryRequest::Forced, _) => true,
+    }
+}
+
+/// The marker with which a refused start ends, so that the operator notices. `None` if the member starts as usual instead:
+///
+/// - Other members were told to recover too (`is_shared`). If all of them ended, the majority would be gone.
+/// - The request names its cluster. That is meant to stay in a chart.
+pub(crate) fn after_refusal(
+    request: RecoveryRequest,
+    is_shared: bool,
+    marker: Option<RecoveryMarker>,
+) -> Option<RecoveryMarker> {
+    let before = match marker {
+        Some(RecoveryMarker::Refused { times }) => times,
+        _ => 0,
+    };
+    (request == RecoveryRequest::Forced && !is_shared)
+        .then_some(RecoveryMarker::Refused { times: before + 1 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_is_left_on_is_tried_a_few_times_at_most() {
+        use RecoveryRequest::{Forced, Of};
+        for (request, is_shared, expected) in
+            [(Forced, false, 3), (Forced, true, 1), (Of(7), false, 1), (Of(8), false, 0)]
+        {
+            let mut marker = None;
+            let mut attempts = 0;
+            while attempts < 9 && judge_request(request, Some(7), marker) == Verdict::Attempt {
+                attempts += 1;
+                marker = after_refusal(request, is_shared, marker).or(Some(RecoveryMarker::Seen(request)));
+            }
+            assert_eq!(attempts, expected, "{request:?}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Finds the id of a member without self-healing, whose flags have names and addresses but no ids, as in etcd.
+//!
+//! - A member that has been in a cluster knows its id, and gets the other members from its log.
+//! - The members that bootstrap a cluster have the ids 1, 2, 3 and so on, in the order of their names.
+//! - A member that joins was added by its address. It asks the listed members which id that address has.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::Supervisor;
+use super::decide::{self, DiskState, ManualStart, Progress};
+use super::error::PrepareError;
+use crate::core::{Member, NodeId};
+use crate::formation::Prober;
+use crate::node::{Environment, NodeOptions};
+use crate::transport::{Found, PeerOptions};
+use crate::{address, clock, identity};
+
+/// The time between two rounds of questions.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The time between two log lines while the node waits.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sets the id and the members of a node that joins. Refuses to bootstrap a cluster that exists.
+pub(super) async fn settle(
+    supervisor: &Supervisor,
+    disk: DiskState,
+    options: &mut NodeOptions,
+    environment: &Environment,
+) -> Result<(), PrepareError> {
+    if disk.progress == Progress::Blank {
+        // This comes before any advice that is meant for an empty node.
+        supervisor.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
+    }
+    let mut others = options.members.clone();
+    let Some(own) = others.remove(&options.core.id) else { return Ok(()) };
+    let others: Vec<String> = others.into_values().map(|member| member.address).collect();
+    match decide::manual_start(disk, options.join, !others.is_empty()) {
+        ManualStart::Join => {
+            (options.core.id, options.members) = ask_for_id(supervisor, &own, &others).await;
+            options.members.insert(options.core.id, own);
+        }
+        ManualStart::BootstrapUnlessClusterAnswers => {
+            if let Some(address) = find_cluster(&own.address, &others, environment).await {
+                return Err(PrepareError::ClusterExists { address });
+            }
+        }
+        ManualStart::AsConfigured => {}
+    }
+    Ok(())
+}
+
+/// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.
+async fn find_cluster(own: &str, others: &[String], environment: &Environment) -> Option<String> {
+    let options = PeerOptions { connect_timeout: PAUSE, handshake_timeout: PAUSE, ..PeerOptions::default() };
+    let prober = Prober::new(Arc::clone(&environment.clock), Arc::clone(&environment.net), options);
+    let answers = join_all(others.iter().map(|address| prober.find(address, own))).await;
+    others.get(answers.iter().position(Result::is_ok)?).cloned()
+}
+
+/// Asks the members at `others` until one of them knows this node's address. Returns its id, and the members that have answered.
+async fn ask_for_id(
+    supervisor: &Supervisor,
+    own: &Member,
+    others: &[String],
+) -> (NodeId, BTreeMap<NodeId, Member>) {
+    let mut logged = None;
+    loop {
+        let mut id = None;
+        let mut members = BTreeMap::new();
+        let mut reasons = Vec::new();
+        for peer in others {
+            match supervisor.prober.find(peer, &own.address).await {
+                Ok(Found { by, member }) => {
+                    // A member that is behind may still have the id of a former self.
+                    id = id.max(member);
+                    members.insert(by, Member::at(peer));
+                    if member.is_none() {
+                        reasons.push(format!("the member at {peer} does not know {}", own.address));
+                    }
+                }
+                Err(reason) => reasons.push(format!("{peer}: {reason}")),
+            }
+        }
+        if let Some(id) = id {
+            return (id, members);
+        }
+        let now = supervisor.clock.now();
+        if logged.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
+            logged = Some(now);
+            let urls: Vec<_> = address::split(&own.address).map(|it| address::url(it, "http")).collect();
+            tracing::info!(
+                "waiting until the cluster has added this member (`etcdctl member add {} --peer-urls={}`); a new \
+                 cluster needs --initial-cluster-state new instead: {}",
+                (supervisor.naming.read)(&own.context),
+                urls.join(","),
+                reasons.join("; ")
+            );
+        }
+        clock::sleep(&*supervisor.clock, PAUSE).await;
+    }
+}

@@ -1,0 +1,265 @@
+//! Carries out a recovery that a start is asked for: the member becomes the only voter of a new cluster, with all that its log has.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+use super::announcement::Announcement;
+use super::containment::MemberDir;
+use super::decide::{self, DiskState, Progress, Verdict};
+use super::error::{PrepareError, RecoveryRefusal};
+use super::preflight::{self, Preflight};
+use super::{CLOSE_PAUSE, PANICKED, at};
+use crate::blocking::{Worker, run_on};
+use crate::clock::{self, SharedClock};
+use crate::datadir::{self, RecoveryMarker, RecoveryRequest};
+use crate::formation::{NO_ID, ProbeResponder, Prober};
+use crate::identity::{self, ClusterId, Identity};
+use crate::node::{Environment, StartError};
+use crate::recovery;
+use crate::snapshot::{self, restore_dir};
+use crate::transport::PeerOptions;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Rebuilds the state of a member, and changes none of its files. It is called on a worker.
+pub type PrepareRecovery =
+    Arc<dyn Fn(recovery::Progress<'_>) -> io::Result<Box<dyn PreparedRecovery>> + Send + Sync>;
+
+/// A recovery that is ready to be applied. Dropping it leaves the directory as it was.
+pub trait PreparedRecovery: Any + Send {
+    /// What it keeps, and whom to probe.
+    fn preflight(&self) -> Preflight;
+
+    /// Whether damage has taken values or entries. Only a person can accept that.
+    fn has_loss(&self) -> bool;
+
+    /// Returns the id of the new cluster. `seed` must be random. Blocks.
+    ///
+    /// # Errors
+    /// The disk failed or is full.
+    fn apply(self: Box<Self>, seed: u64, progress: recovery::Progress<'_>) -> io::Result<u128>;
+}
+
+/// What a data directory has when the process starts.
+pub struct Found {
+    pub(super) state: DiskState,
+    /// Whether the member is about to start for the first time, as the only one of a new cluster.
+    pub(super) is_recovered: bool,
+    /// Its identity, if it has a log.
+    member: Option<Identity>,
+    marker: Option<RecoveryMarker>,
+}
+
+/// The steps of a start that can make a member the only one of its cluster.
+pub struct Recoverer {
+    dir: Arc<dyn MemberDir>,
+    listen: String,
+    others: Vec<String>,
+    prober: Prober,
+    clock: SharedClock,
+    worker: Arc<dyn Worker>,
+    seed: u64,
+}
+
+impl Recoverer {
+    /// The member listens for peers at `listen`. It probes the addresses that it has stored, and `others`. `seed` must be random.
+    #[must_use]
+    pub fn new(
+        dir: Arc<dyn MemberDir>,
+        listen: String,
+        others: Vec<String>,
+        peer: PeerOptions,
+        environment: &Environment,
+        seed: u64,
+    ) -> Self {
+        let Environment { clock, net, blocking, .. } = environment.clone();
+        let prober = Prober::new(Arc::clone(&clock), net, peer);
+        Self { dir, listen, others, prober, clock, worker: blocking.worker("recovery"), seed }
+    }
+
+    /// Completes an interrupted recovery, and reads the directory.
+    ///
+    /// # Errors
+    /// It is in use, or cannot be read.
+    pub async fn inspect(&self) -> Result<Found, PrepareError> {
+        let dir = Arc::clone(&self.dir);
+        self.on_worker(move || inspect(&*dir)).await?
+    }
+
+    /// Follows the request, and keeps the marker up to date. `show` gets a recovery before it is applied. Returns whether the member is
+    /// about to start for the first time, as the only one of a new cluster.
+    ///
+    /// # Errors
+    /// The recovery is refused, or has failed.
+    pub async fn follow(
+        &self,
+        found: Found,
+        request: Option<RecoveryRequest>,
+        prepare: &PrepareRecovery,
+        show: impl Fn(&dyn PreparedRecovery),
+    ) -> Result<bool, PrepareError> {
+        let Found { mut is_recovered, member, marker, .. } = found;
+        let Some(request) = request else {
+            return self.change_marker(marker, None).await.map(|()| is_recovered);
+        };
+        let flag = if request == RecoveryRequest::Forced { "--force-new-cluster" } else { "--recover" };
+        let cluster = member.as_ref().and_then(|identity| Some(identity.cluster.as_ref()?.cluster));
+        let mut next_marker = Some(RecoveryMarker::Seen(request));
+        match (decide::judge_request(request, cluster, marker), member) {
+            (Verdict::OtherCluster { named, own }, _) => {
+                tracing::warn!(
+                    "--recover does nothing, because this member is in cluster {}, not {}; correct or remove it",
+                    ClusterId(own),
+                    ClusterId(named)
+                );
+                next_marker = None;
+            }
+            (Verdict::UsedUp, _) => {
+                tracing::warn!(
+                    "{flag} is ignored, because the last start had it too; remove it. To recover again, start once without it, or run \
+                     `raftkv recover`"
+                );
+                next_marker = marker;
+            }
+            (Verdict::Attempt, Some(identity)) => match Box::pin(self.attempt(identity, prepare, show))
+                .await?
+            {
+                None => is_recovered = true,
+                Some(refusal) => match decide::after_refusal(request, refusal.is_shared(), marker) {
+                    Some(refused) => {
+                        self.change_marker(marker, Some(refused)).await?;
+                        return Err(PrepareError::Refused(refusal));
+                    }
+                    None => tracing::warn!("{flag} is refused, and this member starts as usual: {refusal}"),
+                },
+            },
+            (Verdict::Record | Verdict::Attempt, _) => {}
+        }
+        self.change_marker(marker, next_marker).await?;
+        Ok(is_recovered)
+    }
+
+    /// Recovers from this directory alone, or returns why not.
+    async fn attempt(
+        &self,
+        identity: Identity,
+        prepare: &PrepareRecovery,
+        show: impl Fn(&dyn PreparedRecovery),
+    ) -> Result<Option<RecoveryRefusal>, PrepareError> {
+        // Reading the files takes long. Another member that is about to recover must find this one meanwhile.
+        let responder = self.respond(identity, Bytes::new()).await?;
+        let prepare = Arc::clone(prepare);
+        let mut progress = self.progress();
+        let recovery =
+            self.on_worker(move || prepare(&mut progress)).await?.map_err(PrepareError::Recovery)?;
+        let preflight = recovery.preflight().also_at(&self.others);
+        responder.claim(preflight.last_kept());
+
+        let path = self.dir.location().to_owned();
+        let refusal = if recovery.has_loss() {
+            Some(RecoveryRefusal::Loss { path })
+        } else {
+            tracing::info!(
+                "asking the other members before a recovery; silent addresses can take half a minute"
+            );
+            let objection = preflight.run(&*self.clock, &self.prober).await;
+            objection.map(|(objection, is_shared)| RecoveryRefusal::Objection { path, objection, is_shared })
+        };
+        if refusal.is_some() {
+            self.on_worker(move || drop(recovery)).await?;
+        } else {
+            show(&*recovery);
+            let mut progress = self.progress();
+            let seed = self.seed;
+            let applied = self.on_worker(move || recovery.apply(seed, &mut progress)).await?;
+            let cluster = ClusterId(applied.map_err(PrepareError::Recovery)?);
+            tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster or --recover");
+        }
+        drop(responder);
+        clock::sleep(&*self.clock, CLOSE_PAUSE).await;
+        Ok(refusal)
+    }
+
+    /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
+    /// cluster works at their addresses.
+    ///
+    /// # Errors
+    /// It cannot listen.
+    pub async fn may_begin_alone(&self) -> Result<bool, PrepareError> {
+        if self.others.is_empty() {
+            return Ok(true);
+        }
+        // One of the addresses may lead to this member. The seed tells its answer from those of the others.
+        let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
+        let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
+        let responder = self.respond(empty, context.clone()).await?;
+        let is_alone = preflight::may_begin_alone(&self.others, &context, &*self.clock, &self.prober).await;
+        drop(responder);
+        clock::sleep(&*self.clock, CLOSE_PAUSE).await;
+        Ok(is_alone)
+    }
+
+    async fn respond(&self, identity: Identity, context: Bytes) -> Result<ProbeResponder, StartError> {
+        let begun = ProbeResponder::begin(&self.prober, &self.listen, identity, context).await;
+        begun.map_err(|source| StartError::Listen { address: self.listen.clone(), source })
+    }
+
+    async fn change_marker(
+        &self,
+        from: Option<RecoveryMarker>,
+        to: Option<RecoveryMarker>,
+    ) -> Result<(), PrepareError> {
+        if from != to {
+            let dir = Arc::clone(&self.dir);
+            let stored = self
+                .on_worker(move || RecoveryMarker::store(to, &**dir.shared_disk(), dir.location()))
+                .await?;
+            stored.map_err(at(&self.dir.location().join(datadir::FORCED)))?;
+        }
+        Ok(())
+    }
+
+    fn progress(&self) -> impl FnMut(fmt::Arguments<'_>) + Send + use<> {
+        let clock = Arc::clone(&self.clock);
+        let mut next = clock.now() + PROGRESS_INTERVAL;
+        move |step| {
+            if clock.now() >= next {
+                next = clock.now() + PROGRESS_INTERVAL;
+                tracing::info!("recovering: {step}");
+            }
+        }
+    }
+
+    pub(super) async fn on_worker<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, StartError> {
+        run_on(&*self.worker, job).await.ok_or_else(|| StartError::Panicked(PANICKED.to_owned()))
+    }
+}
+
+fn inspect(dir: &dyn MemberDir) -> Result<Found, PrepareError> {
+    let disk = dir.shared_disk();
+    let path = dir.location();
+    let identity = identity::load(&**disk, path).map_err(StartError::from)?;
+    let is_recovered =
+        dir.finish_recovery().map_err(|error| PrepareError::Recovery(io::Error::other(error)))?;
+    let progress = match &identity {
+        None => Progress::Blank,
+        Some(Identity { log_created: true, .. }) => Progress::HasRun,
+        Some(Identity { cluster: Some(record), .. }) => Progress::Admitted { founders: record.members.len() },
+        Some(_) => Progress::Announced,
+    };
+    // The node reports a folder that cannot be read.
+    let has_backup = snapshot::files(disk, &restore_dir(path)).is_ok_and(|files| !files.is_empty());
+    Ok(Found {
+        state: DiskState { progress, has_backup },
+        is_recovered,
+        member: identity.filter(|identity| identity.log_created),
+        marker: RecoveryMarker::load(&**disk, path).map_err(at(&path.join(datadir::FORCED)))?,
+    })
+}

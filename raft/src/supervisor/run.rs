@@ -1,0 +1,75 @@
+//! The one loop of a member's process.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use super::Supervisor;
+use super::error::Failure;
+use super::intent::Intent;
+use super::monitor::Ending;
+use super::prepare::prepare;
+use super::program::Program;
+use crate::node::{Environment, NodeOptions, StopReason};
+
+/// Runs a member until `stop` completes, its node fails, or it is removed for good. With self-healing, a removed member that is still
+/// listed is followed by a new one.
+///
+/// # Errors
+/// The member does not start, or halts after a split brain. Its files stay in place.
+pub async fn run<P: Program>(
+    intent: Intent,
+    mut options: NodeOptions,
+    environment: &Environment,
+    program: &P,
+    stop: impl Future<Output = ()>,
+) -> Result<Arc<StopReason>, Failure<P::Error>> {
+    let mut stop = pin!(stop);
+    let supervisor = tokio::select! {
+        biased;
+        () = &mut stop => return Ok(stopped_early()),
+        prepared = Box::pin(prepare(intent, &mut options, environment, program)) => prepared.map_err(Failure::Prepare)?,
+    };
+    program.prepared(&options);
+    loop {
+        let node = tokio::select! {
+            biased;
+            () = &mut stop => return Ok(stopped_early()),
+            started = Box::pin(start(&supervisor, &options, program)) => started?,
+        };
+        program.started(&node);
+        let raft = P::raft(&node).clone();
+        let ending = tokio::select! {
+            biased;
+            ending = supervisor.watch(&raft, Some(P::leader(&node)), program.serve(&node)) => ending,
+            () = &mut stop => return Ok(program.shut_down(node, &StopReason::Shutdown).await),
+        };
+        let departure = match ending {
+            Ending::Stopped(reason) => return Ok(reason),
+            Ending::Departs(departure) => departure,
+        };
+        if !supervisor.depart(departure, raft, program.shut_down(node, &StopReason::Removed)).await? {
+            return Ok(Arc::new(StopReason::Removed));
+        }
+    }
+}
+
+async fn start<P: Program>(
+    supervisor: &Supervisor,
+    options: &NodeOptions,
+    program: &P,
+) -> Result<P::Node, Failure<P::Error>> {
+    let start_node = |options| async {
+        program.start(options, Arc::clone(&supervisor.voter_target)).await.map_err(Failure::Node)
+    };
+    if supervisor.heals() {
+        supervisor.discover(options, start_node).await
+    } else {
+        supervisor.check_before_start().await?;
+        start_node(options.clone()).await
+    }
+}
+
+fn stopped_early() -> Arc<StopReason> {
+    tracing::info!("stopped before the node was up");
+    Arc::new(StopReason::Shutdown)
+}
