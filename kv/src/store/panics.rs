@@ -27,12 +27,14 @@ impl OnSledPanic {
             let before = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
                 before(panic);
+                let message = panic.payload_as_str().unwrap_or_default();
                 if panic
                     .location()
                     .is_some_and(|at| at.file().contains("sled") && !at.file().ends_with("sled.rs"))
+                    && !is_lack_of_memory(message)
                     && let Ok(Some(handler)) = HANDLER.try_with(Cell::take)
                 {
-                    handler(panic.payload_as_str().unwrap_or_default());
+                    handler(message);
                 }
             }));
         });
@@ -48,11 +50,28 @@ impl OnSledPanic {
     }
 }
 
+/// sled also panics if it gets no buffer or no thread. That says nothing about its files.
+fn is_lack_of_memory(message: &str) -> bool {
+    ["failed to allocate", "kind: OutOfMemory", "kind: WouldBlock"].iter().any(|text| message.contains(text))
+}
+
 impl Drop for OnSledPanic {
     fn drop(&mut self) {
         if self.is_active {
             HANDLER.set(self.earlier.take());
             IS_FIXED.set(false);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_cannot_start_is_no_damage() {
+        let error = std::io::Error::from_raw_os_error(libc::EAGAIN);
+        assert!(is_lack_of_memory(&format!("called `Result::unwrap()` on an `Err` value: {error:?}")));
+        assert!(!is_lack_of_memory("index out of bounds"));
     }
 }

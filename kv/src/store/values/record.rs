@@ -7,7 +7,9 @@
 //! The payload is a zstd frame if it is shorter than the value, and otherwise the value itself. The checksum covers the value's
 //! position too, so a record in the wrong place is invalid.
 
+use std::alloc::{Layout, handle_alloc_error};
 use std::cell::RefCell;
+use std::io;
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
@@ -24,7 +26,7 @@ const LEVEL: i32 = 1;
 
 thread_local! {
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
-    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
 fn checksum(position: Position, payload: &[u8]) -> [u8; CRC_BYTES] {
@@ -39,9 +41,27 @@ pub(crate) fn compress(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The value in a frame. `None` if it does not have this length; no more memory than that is taken.
+///
+/// Lack of memory ends the process, as any failed allocation does. Callers take `None` for damage, and would repair an intact value or
+/// skip a command that other members apply.
 pub(crate) fn decompress(frame: &[u8], value_bytes: usize) -> Option<Bytes> {
-    let value = DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(frame, value_bytes));
-    value.ok().filter(|value| value.len() == value_bytes).map(Bytes::from)
+    match try_decompress(frame, value_bytes) {
+        Ok(value) if value.len() == value_bytes => Some(value.into()),
+        Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+            handle_alloc_error(Layout::array::<u8>(value_bytes).ok()?)
+        }
+        _ => None,
+    }
+}
+
+fn try_decompress(frame: &[u8], value_bytes: usize) -> io::Result<Vec<u8>> {
+    DECOMPRESSOR.with_borrow_mut(|cached| {
+        let decompressor = match cached {
+            Some(decompressor) => decompressor,
+            None => cached.insert(Decompressor::new()?),
+        };
+        decompressor.decompress(frame, value_bytes)
+    })
 }
 
 /// Makes the record of a value.
@@ -107,5 +127,13 @@ mod tests {
         let crc = crc32c(b"\x07\0\0\0\0\0\0\0\x01\0\0\0abc").to_le_bytes();
         assert_eq!(encode(AT, b"abc"), [&crc[..], b"abc"].concat());
         assert!(encode(AT, &[b'x'; 10_000]).len() < 100);
+    }
+
+    #[test]
+    fn lack_of_memory_can_be_told_from_damage() {
+        let bytes: u64 = 1 << 60;
+        let frame = [&[0x28, 0xB5, 0x2F, 0xFD, 0xC0, 0][..], &bytes.to_le_bytes(), &[1, 0, 0]].concat();
+        assert_eq!(try_decompress(&frame, bytes as usize).unwrap_err().kind(), io::ErrorKind::OutOfMemory);
+        assert_eq!(decompress(&frame, 100), None, "a damaged size in the frame allocates nothing");
     }
 }
