@@ -84,6 +84,7 @@ impl NodeConfig {
                 "limits.request_bytes is {request_bytes}; it must be between {min} and {max}"
             ));
         }
+        super::memory::check_address_space()?;
         self.memory.check().map_err(ConfigError::Value)?;
         if segment_bytes < 2 * request_bytes || segment_bytes > 1 << 30 {
             return wrong(format!(

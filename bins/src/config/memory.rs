@@ -6,12 +6,15 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-use super::Limits;
+use super::{ConfigError, Limits};
 
 const MIB: u64 = 1 << 20;
 
 /// The least memory that a node can be told to have.
 const MEMORY_BYTES_MIN: u64 = 64 * MIB;
+
+/// Below this limit on its address space, a node cannot start its threads.
+const ADDRESS_SPACE_BYTES_MIN: u64 = 128 * MIB;
 
 /// From this much memory on, a node gets the full defaults.
 const FULL_SIZE: u64 = 2048 * MIB;
@@ -84,10 +87,22 @@ impl MemoryLimits {
     }
 }
 
-/// The least of the machine's memory, the limits of the process's cgroups, and that on its address space.
+/// The least of the machine's memory, the limits of the process's cgroups, and half of that on its address space. The other half is
+/// for code, stacks, and what the allocator has reserved but not used.
 pub(super) fn available_bytes() -> u64 {
-    let address_space = getrlimit(Resource::As).current;
+    let address_space = getrlimit(Resource::As).current.map(|bytes| bytes / 2);
     limits_below(Path::new("/")).into_iter().chain(address_space).min().unwrap_or(u64::MAX)
+}
+
+pub(super) fn check_address_space() -> Result<(), ConfigError> {
+    match getrlimit(Resource::As).current {
+        Some(bytes @ ..ADDRESS_SPACE_BYTES_MIN) => Err(ConfigError::Value(format!(
+            "the address space is limited to {} MiB (`ulimit -v`, LimitAS=), which is too little for a node; give it {} MiB or more",
+            bytes / MIB,
+            2 * ADDRESS_SPACE_BYTES_MIN / MIB
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn limits_below(root: &Path) -> Vec<u64> {
