@@ -7,7 +7,7 @@ use etcd::follow::{Endpoint, Source};
 use raft::clock::RealClock;
 
 use crate::cli::SourceArgs;
-use crate::config::{Scheme, check_address, read_text, split_url};
+use crate::config::{Scheme, check_address, read_password, split_url};
 use crate::failure::Failure;
 use crate::net::{Connector, NodeNet};
 use crate::tls::TlsFiles;
@@ -58,9 +58,7 @@ pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
     let source =
         Source::new(args.source.iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
     Ok(Arc::new(match args.source_user.clone().zip(args.source_password_file.as_deref()) {
-        Some((name, file)) => {
-            source.with_user(name, read_text(file)?.trim_end_matches(['\r', '\n']).to_owned())
-        }
+        Some((name, file)) => source.with_user(name, read_password(file)?),
         None => source,
     }))
 }

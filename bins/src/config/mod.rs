@@ -8,6 +8,7 @@ mod check;
 mod disk;
 mod limits;
 mod memory;
+mod password;
 mod placement;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
 pub(crate) use limits::{Limits, REQUEST_BYTES, Timeouts};
 pub(crate) use memory::MemoryLimits;
+pub(crate) use password::read_password;
 pub(crate) use placement::{Placement, PlacementArgs};
 
 /// An error in the configuration, in one line.

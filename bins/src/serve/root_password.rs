@@ -18,7 +18,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::watch;
 
 use super::random;
-use crate::config::read_text;
+use crate::config::read_password;
 use crate::failure::Failure;
 
 /// bcrypt reads no more of a password.
@@ -40,9 +40,8 @@ struct Server {
 }
 
 impl RootPassword {
-    /// A line break at the end of the file is not part of the password.
     pub(super) fn read(path: &Path) -> Result<Arc<Self>, Failure> {
-        let password = read_text(path)?.trim_end_matches('\n').to_owned();
+        let password = read_password(path)?;
         if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
             let (path, bytes) = (path.display(), password.len());
             return Err(Failure::NotDone(format!(

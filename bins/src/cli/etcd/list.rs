@@ -23,13 +23,13 @@ impl EtcdArgs {
         if self.initial_cluster_file.is_some() { "initial-cluster-file" } else { "initial-cluster" }
     }
 
-    /// The list, separated by commas. In the file, lines separate too, and `#` begins a comment.
+    /// The list, separated by commas. In the file, lines separate too, and there can be comments.
     pub(super) fn list_text(&self) -> Result<String, ConfigError> {
         let Some(path) = &self.initial_cluster_file else {
             return Ok(self.initial_cluster.clone().unwrap_or_default());
         };
         let text = read_text(path)?;
-        let lines = text.lines().map(without_comment).map(str::trim);
+        let lines = text.lines().map(without_comment).map(without_disabled_entries).map(str::trim);
         let text = lines.collect::<Vec<_>>().join(",");
         if !text.contains('=') {
             return wrong(format!("--initial-cluster-file: {} lists no member as NAME=URL", path.display()));
@@ -71,6 +71,20 @@ fn without_comment(line: &str) -> &str {
     line.match_indices('#').find(|(at, _)| !is_in_name(*at)).map_or(line, |(at, _)| &line[..at])
 }
 
+/// Other formats begin a comment with `;` or `//`. Here they do so only in the place of a name: after a URL, a `;` may be meant
+/// to separate two members, and the second must not get lost.
+fn without_disabled_entries(line: &str) -> &str {
+    let mut end = 0;
+    for entry in line.split_inclusive(',') {
+        let name = entry.trim_start();
+        if name.starts_with(';') || name.starts_with("//") {
+            break;
+        }
+        end += entry.len();
+    }
+    &line[..end]
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::config;
@@ -89,12 +103,14 @@ mod tests {
             "# x=http://x:1\r\nb=http://b:1,\r\n\r\n  a=http://a:1",
             "a=http://a:1 \t# rack 1, x=http://x:1\nb=http://b:1# rack #2",
             "a=http://a:1,#x=http://x:1\n  # x\nb=http://b:1",
+            ";x=http://x:1,y=http://y:1\na=http://a:1, ; z=http://z:1\n // w=http://w:1\nb=http://b:1",
         ] {
             assert_eq!(with_file(text).unwrap(), expected, "{text:?}");
         }
         assert_eq!(with_file("b=http://b:1\nc#1=http://c:1 # new").unwrap().members.len(), 2);
         for (text, expected) in [
             ("\n", "lists no member"),
+            ("b=http://b:1 ; a=http://a:1", "--initial-cluster-file"),
             ("b=http://b:1\na", "--initial-cluster-file: \"a\" is not NAME=URL"),
             ("a=http://a:1", "--initial-cluster-file lists a, but not --name b"),
         ] {

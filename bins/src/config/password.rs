@@ -1,0 +1,38 @@
+//! Files that hold a password.
+
+use std::path::Path;
+
+use super::{ConfigError, read_text};
+
+/// Blank lines around the password are no part of it. Spaces on its own line are.
+pub(crate) fn read_password(path: &Path) -> Result<String, ConfigError> {
+    let password = without_blank_lines(&read_text(path)?);
+    if password.contains('\n') {
+        tracing::warn!("{} has several lines, so the password contains a line break", path.display());
+    } else if password.trim() != password {
+        tracing::warn!("the password in {} begins or ends with a space, which is part of it", path.display());
+    }
+    Ok(password)
+}
+
+fn without_blank_lines(text: &str) -> String {
+    let mut lines: Vec<&str> = text.lines().skip_while(|line| line.trim().is_empty()).collect();
+    while lines.last().is_some_and(|line| line.trim().is_empty()) {
+        lines.pop();
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_lines_around_a_password_are_dropped() {
+        for (text, password) in
+            [("a", "a"), ("\n \na\n\t \n\n", "a"), (" a \n", " a "), ("a\n\nb\n", "a\n\nb"), (" \n", "")]
+        {
+            assert_eq!(without_blank_lines(text), password, "{text:?}");
+        }
+    }
+}
