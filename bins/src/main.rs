@@ -6,6 +6,7 @@
 mod cli;
 mod commands;
 mod config;
+mod environment;
 mod failure;
 mod logging;
 mod net;
@@ -139,6 +140,7 @@ fn parse() -> Result<Cli, clap::Error> {
 }
 
 fn main() -> ExitCode {
+    environment::remove_empty_variables();
     let code = run_program();
     logging::finish();
     code

@@ -30,12 +30,16 @@ pub(crate) fn parse_url<'a>(flag: &str, url: &'a str) -> Result<(Scheme, &'a str
 }
 
 pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
+    let urls = args.urls();
+    if urls.is_empty() {
+        return Err(Failure::NotDone("--source names no URL".to_owned()));
+    }
     let (ca, cert, key) = (args.source_cacert.clone(), args.source_cert.clone(), args.source_key.clone());
     let files = TlsFiles { ca, cert, key, ..TlsFiles::default() };
     let credentials = files.ca.is_some().then(|| raftkv_tls::Credentials::load(files.into())).transpose();
     let net = NodeNet { credentials: credentials.map_err(|error| Failure::NotDone(error.to_string()))? };
     net.credentials.iter().for_each(raftkv_tls::Credentials::follow);
-    let endpoint = |url: &String| {
+    let endpoint = |url: &str| {
         let (scheme, address) = parse_url("--source", url)?;
         match (scheme, &net.credentials) {
             (Scheme::Https, None) => return Err(Failure::NotDone(format!("{url} needs --source-cacert"))),
@@ -55,8 +59,7 @@ pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
             server.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(4 * WINDOW_BYTES);
         Ok(Endpoint::new(url, server.connect_with_connector_lazy(Connector(net.clone(), address.to_owned()))))
     };
-    let source =
-        Source::new(args.source.iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
+    let source = Source::new(urls.into_iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
     Ok(Arc::new(match args.source_user.clone().zip(args.source_password_file.as_deref()) {
         Some((name, file)) => source.with_user(name, read_password(file)?),
         None => source,

@@ -15,7 +15,7 @@ pub(crate) struct SourceArgs {
     /// Client URLs of the source: etcd, or another cluster of raftkv. An empty cluster copies it and takes no writes, until
     /// `raftkv cut` or `raftkv promote`
     #[arg(long, env = "RAFTKV_SOURCE", help_heading = HEADING, value_delimiter = ',', value_name = "URL,..")]
-    pub(crate) source: Vec<String>,
+    source: Vec<String>,
     /// The authority that has signed the source's certificates
     #[arg(long, env = "RAFTKV_SOURCE_CACERT", help_heading = HEADING, value_name = "FILE", requires = "source")]
     pub(crate) source_cacert: Option<PathBuf>,
@@ -40,7 +40,24 @@ pub(crate) struct FollowArgs {
     /// URLs where the clients of the source connect. They are passed through to the first URL of --source until `raftkv cut`, and
     /// are then served by this member
     #[arg(long, env = "RAFTKV_FRONT", help_heading = HEADING, value_delimiter = ',', value_name = "URL,..", requires = "source")]
-    pub(crate) front: Vec<String>,
+    front: Vec<String>,
+}
+
+impl SourceArgs {
+    pub(crate) fn urls(&self) -> Vec<&str> {
+        trimmed(&self.source)
+    }
+}
+
+impl FollowArgs {
+    pub(crate) fn front_urls(&self) -> Vec<&str> {
+        trimmed(&self.front)
+    }
+}
+
+/// Scripts leave spaces around the items of a list, and a comma at its end.
+fn trimmed(items: &[String]) -> Vec<&str> {
+    items.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect()
 }
 
 /// Keys, revisions, history, leases and users stay as they are, and the result is verified by its hash. etcd's files are only read.

@@ -414,7 +414,7 @@ impl ServeArgs {
             placement: self.placement.or(args.placement.clone()),
             backups: self.backups,
             start: self.start,
-            follow: if self.follow.source.source.is_empty() { args.follow.clone() } else { self.follow },
+            follow: if self.follow.source.urls().is_empty() { args.follow.clone() } else { self.follow },
             client_threads: self.client_threads.or(args.client_threads),
             memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..*args

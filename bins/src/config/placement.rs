@@ -74,6 +74,7 @@ impl PlacementArgs {
 }
 
 fn zone(text: &str) -> Result<String, String> {
+    let text = text.trim();
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_./".contains(character);
     if text.len() > ZONE_BYTES_MAX || !text.chars().all(is_allowed) {
         return Err(format!(
@@ -85,7 +86,8 @@ fn zone(text: &str) -> Result<String, String> {
 
 fn priority(text: &str) -> Result<Priority, String> {
     let number = |text: &str| {
-        units::count(text).map_err(|_| format!("{text:?} is no leader priority, which is from 0 to 255"))
+        units::count(text.trim())
+            .map_err(|_| format!("{text:?} is no leader priority, which is from 0 to 255"))
     };
     if !text.is_empty() && !text.contains('=') {
         return number(text).map(Priority::Own);
@@ -124,6 +126,7 @@ mod tests {
         assert_eq!(resolved("", ""), Ok((1, false)));
         assert_eq!(resolved("", "0"), Ok((0, false)));
         assert_eq!(resolved("b", "a=2, b=0"), Ok((0, false)));
+        assert_eq!(resolved("a ", "a = 3 , b = 0,"), Ok((3, false)));
         assert_eq!(resolved("c", "a=2,b=0"), Ok((1, true)));
         assert_eq!(resolved("", "a=2"), Ok((1, true)));
         for (own, priorities, why) in [

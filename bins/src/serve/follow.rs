@@ -29,7 +29,12 @@ pub(super) async fn start(
     config: &NodeConfig,
     (clients, credentials): (&mut SharedNet, Option<Arc<Credentials>>),
 ) -> Result<Option<Setup>, Failure> {
-    let Some(first) = args.follow.source.source.first() else { return Ok(None) };
+    let front_urls = args.follow.front_urls();
+    let first = match args.follow.source.urls().first() {
+        Some(&first) => first,
+        None if front_urls.is_empty() => return Ok(None),
+        None => return Err(Failure::NotDone("--front needs a URL in --source".to_owned())),
+    };
     if args.start.root_password_file.is_some() {
         let message =
             "a cluster gets its users from its source; give either --source or --root-password-file";
@@ -46,7 +51,7 @@ pub(super) async fn start(
         data_dir,
         blocking,
     };
-    let Some(addresses) = addresses(&args.follow.front, first, credentials.is_some())? else {
+    let Some(addresses) = addresses(&front_urls, first, credentials.is_some())? else {
         return Ok(Some(setup));
     };
     let (scheme, target) = parse_url("--source", first)?;
@@ -72,7 +77,7 @@ pub(super) async fn start(
 }
 
 /// Where the front listens. The source and this member must both be able to serve its clients.
-fn addresses(urls: &[String], source: &str, has_certificate: bool) -> Result<Option<String>, Failure> {
+fn addresses(urls: &[&str], source: &str, has_certificate: bool) -> Result<Option<String>, Failure> {
     let ((wanted, target), mut addresses) = (parse_url("--source", source)?, Vec::new());
     for url in urls {
         let (scheme, address) = parse_url("--front", url)?;
