@@ -14,6 +14,7 @@ use raft::disk::remove::{self, Replacement};
 use raft::disk::{self, DirLock, Disk, OpenMode, RealDisk, SharedDisk};
 use zip::ZipArchive;
 use zip::result::ZipError;
+use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode;
 
 use super::part::directory;
 use crate::failure::Failure;
@@ -23,6 +24,8 @@ const HEAD_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Unpacking leaves a tenth of the free space, but at most this, because a member may run on the same disk.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// The largest window of `zstd --long`. By default, the decoder refuses those above 128 MiB.
+const ZSTD_WINDOW_LOG_MAX: u32 = if usize::BITS < 64 { 30 } else { 31 };
 
 /// A backup of raftkv or etcd that is ready to be read.
 pub(crate) struct BackupFile {
@@ -69,12 +72,20 @@ fn packing(head: &[u8]) -> Option<&'static str> {
         [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => "zlib",
         [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] => "zip",
         [0x28, 0xb5, 0x2f, 0xfd, ..] => "zstd",
+        // A skippable frame (RFC 8878, section 3.1.2). `pzstd` begins with one.
+        [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => "zstd",
         [0xfd, b'7', b'z', b'X', b'Z', ..] => "xz",
         [b'B', b'Z', b'h', ..] => "bzip2",
         [0x04, 0x22, 0x4d, 0x18, ..] => "lz4",
         _ if head.get(257..262) == Some(b"ustar") => "tar",
         _ => return None,
     })
+}
+
+/// Whether the file was packed with `zstd -D`.
+fn needs_dictionary(error: &io::Error) -> bool {
+    let of_zstd = error.get_ref().and_then(|inner| inner.downcast_ref::<zstd::Error>());
+    of_zstd.is_some_and(|error| error.is(ZSTD_ErrorCode::ZSTD_error_dictionary_wrong))
 }
 
 fn head(from: &mut impl Read) -> io::Result<Vec<u8>> {
@@ -123,7 +134,10 @@ struct Packed<'a> {
 impl Packed<'_> {
     fn damaged(&self, source: impl Into<io::Error>) -> OpenError {
         match source.into() {
-            error if error.kind() == ErrorKind::Unsupported => {
+            error if error.kind() == ErrorKind::OutOfMemory => {
+                self.unusable("and there is not enough memory to unpack it; unpack it elsewhere")
+            }
+            error if error.kind() == ErrorKind::Unsupported || needs_dictionary(&error) => {
                 self.unusable(format!("in a way that is not supported ({error}); unpack it first"))
             }
             source => OpenError::Damaged { path: self.path.to_owned(), packing: self.packing, source },
@@ -138,7 +152,11 @@ impl Packed<'_> {
         match self.packing {
             "gzip" => self.copy(MultiGzDecoder::new(file)),
             "zlib" => self.copy(ZlibDecoder::new(file)),
-            "zstd" => self.copy(zstd::Decoder::with_buffer(file).map_err(|error| self.damaged(error))?),
+            "zstd" => {
+                let mut decoder = zstd::Decoder::with_buffer(file).map_err(|error| self.damaged(error))?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(|error| self.damaged(error))?;
+                self.copy(decoder)
+            }
             "zip" => self.unzip(file),
             _ => Err(self.unusable("which is not supported; unpack it first")),
         }
@@ -296,5 +314,30 @@ impl disk::File for Unpacked {
 
     fn preallocate(&self, _: u64) -> io::Result<()> {
         Err(ErrorKind::ReadOnlyFilesystem.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_valid_form_of_zstd_is_called_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        let content = [&[0; 17][..], b"raftkvSN"].concat();
+        let open = |before: &[u8], header: &[u8]| {
+            let last_raw_block = [(25 << 3) | 1, 0, 0];
+            let file = [before, &[0x28, 0xb5, 0x2f, 0xfd], header, &last_raw_block, &content].concat();
+            std::fs::write(&path, file).unwrap();
+            BackupFile::open(&path, None)
+                .map(|file| file.disk.open(&path, OpenMode::Read).unwrap().len().unwrap())
+        };
+        let skippable_frame = [0x50, 0x2a, 0x4d, 0x18, 1, 0, 0, 0, 0];
+        assert_eq!(open(&skippable_frame, &[0, 0]).unwrap(), 25);
+        let window_of_256_mib = [0, 18 << 3];
+        assert_eq!(open(&[], &window_of_256_mib).unwrap(), 25);
+        let with_dictionary = [1, 0, 7];
+        assert!(matches!(open(&[], &with_dictionary), Err(OpenError::Unusable { .. })));
     }
 }
