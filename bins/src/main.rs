@@ -11,6 +11,7 @@ mod failure;
 mod logging;
 mod net;
 mod output;
+mod owner;
 mod serve;
 mod source;
 mod tls;

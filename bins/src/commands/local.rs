@@ -280,6 +280,9 @@ pub(crate) async fn local(args: LocalArgs, global: &GlobalArgs) -> Result<ExitCo
     if global.json {
         return Err(Failure::NotDone("`raftkv local` prints no JSON; leave out --json".to_owned()));
     }
+    if let Some(warning) = crate::owner::warning(&args.data_dir) {
+        eprintln!("{warning}");
+    }
     let mut signals = StopSignals::new()?;
     let mut monitor = ClusterMonitor::new(args.base_port)?;
     let mut nodes = Vec::new();

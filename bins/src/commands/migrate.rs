@@ -16,6 +16,7 @@ use serde_json::json;
 use crate::cli::MigrateArgs;
 use crate::failure::Failure;
 use crate::output::{print, print_json};
+use crate::owner::ForOwner;
 
 fn failed(error: BackupError) -> Failure {
     Failure::NotDone(error.to_string())
@@ -25,6 +26,7 @@ pub(crate) async fn migrate(args: &MigrateArgs, as_json: bool) -> Result<ExitCod
     let disk: SharedDisk = Arc::new(RealDisk);
     let (members, _locks): (Vec<_>, Vec<_>) = members(args)?.into_iter().unzip();
     kv::backup::check_data_dir(&disk, &args.data_dir).map_err(failed)?;
+    let _for_owner = ForOwner::new(&args.data_dir);
     let scratch = scratch(&args.data_dir)?;
     let run = |from: From<'_>| {
         let mut progress = |step: &str| eprintln!("{step}");

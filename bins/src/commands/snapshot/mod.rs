@@ -23,6 +23,7 @@ use crate::commands::{client, process_seed, yes_if};
 use crate::failure::Failure;
 use crate::output::json::{damaged_version, json_id};
 use crate::output::{print, print_json};
+use crate::owner::ForOwner;
 pub(crate) use file::BackupFile;
 use file::OpenError;
 use part::{Part, at, directory};
@@ -265,6 +266,7 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     dirs.iter().try_for_each(|dir| backup::check_data_dir(&disk, dir)).map_err(definite)?;
     let mut found = None;
     for dir in &dirs {
+        let _for_owner = ForOwner::new(dir);
         let backup = restore_into(dir, &file, args)?;
         members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
         found = Some(backup);
