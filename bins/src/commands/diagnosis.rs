@@ -221,7 +221,7 @@ impl Facts<'_> {
         let is_starting =
             |id: &u64| has_formed && self.report(*id).is_some_and(|it| it.term == 0 && it.log_bytes == 0);
         if let Some(obstacle) = self.obstacle(voters, |id| is_up(id) && !is_starting(id)) {
-            return format!("{state}: {obstacle}");
+            return format!("{state}: {obstacle}{}", self.advice_for_stopped(&down));
         }
         let count = format!("{} of {} voters reachable", up.len(), voters.len());
         let down: Vec<_> = down.iter().map(|id| self.named(*id)).collect();
@@ -248,6 +248,23 @@ impl Facts<'_> {
             ),
             (true, 0) => format!("{state}: {count}; an election may be under way, try again in a moment"),
             (true, _) => format!("{state}: {count}, {needed} needed; start {start}"),
+        }
+    }
+
+    /// Continues the message about an obstacle with the voters at whose addresses nothing runs. With them, there may be a majority
+    /// despite the obstacle.
+    fn advice_for_stopped(&self, down: &[u64]) -> String {
+        let mut stopped = Vec::new();
+        for id in down {
+            let refuses = self.about(*id).any(|peer| peer.reach() == Reach::Refused);
+            if !refuses && !self.displaced.contains(id) {
+                stopped.push(self.named(*id));
+            }
+        }
+        match &stopped[..] {
+            [] => String::new(),
+            [one] => format!("; {one} does not answer: start it"),
+            _ => format!("; {} do not answer: start them", stopped.join(" and ")),
         }
     }
 
@@ -377,9 +394,12 @@ mod tests {
             moved.starts_with("no leader: member 2 runs, but member 1 does not reach it at p:2 (why); if"),
             "{moved}"
         );
-        for up in [&all, &reports(3, &[1], 4)] {
+        for (up, advice) in [(&all[..], ""), (&all[..1], "; member 2 (h:2) does not answer: start it")] {
             let refused = diagnosis_with(up, &[(2, Reach::Absent), (3, Reach::Refused)]);
-            assert_eq!(refused, "no leader: member 1 cannot connect to member 3 at p:3: why");
+            assert_eq!(
+                refused,
+                format!("no leader: member 1 cannot connect to member 3 at p:3: why{advice}")
+            );
         }
         let election = diagnosis_with(&reports(3, &[1], 4), &[(2, Reach::Reached), (3, Reach::Absent)]);
         assert!(election.starts_with("no leader: 2 of 3 voters reachable; an election"), "{election}");
