@@ -115,6 +115,18 @@ impl Account {
             || (pool == Pool::Tiny && after <= OWN_BYTES)
     }
 
+    /// Why there is no room. A connection is blamed only if it holds at least as much as all others together.
+    fn refusal(&self, pool: Pool) -> ServerReason {
+        let Shared { memory, own, .. } = &*self.0;
+        let name = pool.name();
+        let what = if 2 * own.against(pool) >= memory.used.against(pool) {
+            format!("this connection has used its share of the memory for {name}")
+        } else {
+            format!("the node is short of memory for {name}, and other connections hold most of it")
+        };
+        ServerReason::Overloaded { what }
+    }
+
     /// Counts memory that is taken already.
     pub fn charge(&self, pool: Pool, bytes: usize) -> Charge {
         let mut charge =
@@ -265,8 +277,7 @@ impl Charge {
     /// The connection has no room.
     pub fn grow(&mut self, bytes: usize) -> Result<(), ServerReason> {
         if bytes > 0 && !self.account.has_room(self.pool, bytes) {
-            let what = format!("this connection has used its share of the memory for {}", self.pool.name());
-            return Err(ServerReason::Overloaded { what });
+            return Err(self.account.refusal(self.pool));
         }
         self.add(bytes);
         Ok(())

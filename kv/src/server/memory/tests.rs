@@ -4,6 +4,7 @@ use std::pin::pin;
 use futures_util::FutureExt;
 
 use super::*;
+use crate::wire::ServerReason;
 
 /// A node on which the pools for tiny and small answers have 16 MiB each.
 fn memory() -> Arc<Memory> {
@@ -141,4 +142,15 @@ fn a_silent_client_is_closed_after_a_minute_and_a_slow_one_only_while_others_wai
     assert!(!is_stuck(&watcher, 100, 0), "it holds nothing that is awaited");
     drop(answer);
     assert!(!is_stuck(&reader, 100, 0));
+}
+
+#[test]
+fn a_refusal_blames_those_who_hold_the_memory() {
+    let memory = memory();
+    let greedy = Account::new(&memory);
+    let _all = greedy.charge(Pool::Watches, 1 << 30);
+    for (account, expected) in [(&greedy, "this connection"), (&Account::new(&memory), "other connections")] {
+        let refusal = account.take(Pool::Watches, 1);
+        assert!(matches!(refusal, Err(ServerReason::Overloaded { what }) if what.contains(expected)));
+    }
 }
