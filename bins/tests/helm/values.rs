@@ -31,6 +31,9 @@ fn the_chart_passes_lint_and_refuses_wrong_values() {
     ] {
         is_refused(&helm(&["template", "kv", CHART, "--set", values]), why);
     }
+    is_refused(&helm(&["template", "1kv", CHART, "--kube-version=1.34.0"]), "must begin with a letter");
+    let with_dot = helm(&["template", "kv.prod", CHART]);
+    assert!(String::from_utf8_lossy(&with_dot.stdout).contains("name: kv-prod-raftkv-peers"));
 }
 
 #[test]

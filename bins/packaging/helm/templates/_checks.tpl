@@ -3,6 +3,10 @@
 {{- $name := include "raftkv.name" . }}
 {{- $replicas := int .Values.replicaCount }}
 
+{{- if and .Release.IsInstall (regexMatch "^[0-9]" $name) (semverCompare "<1.36.0-0" .Capabilities.KubeVersion.Version) }}
+{{- fail "the name of the release must begin with a letter, as that of a Service must before Kubernetes 1.36" }}
+{{- end }}
+
 {{- $pods := list }}
 {{- range until $replicas }}
 {{- $pods = append $pods (printf "%s-%d" $name .) }}

@@ -1,7 +1,7 @@
 {{/* `helm upgrade --reuse-values` keeps the defaults of the old chart, so a value that 0.2.0 lacks may be missing. */}}
 
 {{- define "raftkv.name" -}}
-{{ ternary .Release.Name (printf "%s-raftkv" .Release.Name) (contains "raftkv" .Release.Name) | trunc 52 | trimSuffix "-" }}
+{{ ternary .Release.Name (printf "%s-raftkv" .Release.Name) (contains "raftkv" .Release.Name) | replace "." "-" | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "raftkv.selector" -}}
