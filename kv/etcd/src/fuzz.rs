@@ -13,7 +13,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 pub use crate::database::fuzz::etcd_backups;
-use crate::gateway::{descriptors, from_json, message_bytes, to_json};
+use crate::gateway::{Messages, descriptors, from_json, message_bytes, to_json};
 use crate::http::h2_repair::{PREFACE, repaired};
 use crate::services::grpc::unary::PREFIX_BYTES;
 
@@ -34,14 +34,15 @@ pub fn json(bytes: &[u8]) -> bool {
                 .expect("a known request")
         })
     });
-    let translated = KINDS.iter().filter_map(|kind| Some((kind, from_json(kind, bytes).ok()?)));
+    let translated =
+        KINDS.iter().filter_map(|kind| Some((kind, from_json(kind, bytes, Messages::All).ok()?)));
     let checked = translated.map(|(kind, mut framed)| {
         assert!(framed.len() <= 4 * bytes.len() + 5, "{} bytes", framed.len());
         let canonical =
             |message| DynamicMessage::decode(kind.clone(), message).expect("a message").encode_to_vec();
         while let Some(message) = next_message(&mut framed) {
             let json = to_json(kind, &message).expect("a message has JSON");
-            let mut again = from_json(kind, &json).expect("the JSON of a message is valid");
+            let mut again = from_json(kind, &json, Messages::All).expect("the JSON of a message is valid");
             assert_eq!(canonical(next_message(&mut again).expect("a whole message")), canonical(message));
         }
         assert!(framed.is_empty());

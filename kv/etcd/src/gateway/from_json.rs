@@ -25,9 +25,17 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_allow_trailing_bits(true)
     .with_decode_padding_mode(DecodePaddingMode::Indifferent);
 
+/// How many messages of a request are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Messages {
+    /// As in etcd, a method that takes one message ignores any text after it.
+    First,
+    All,
+}
+
 /// Translates the messages of a request, which follow each other without separators, and frames them for gRPC. An empty
 /// request stands for one message with default values.
-pub(crate) fn from_json(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
+pub(crate) fn from_json(kind: &MessageDescriptor, json: &[u8], wanted: Messages) -> Result<Bytes, Status> {
     let json = kv::text::decode(json).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut parser = serde_json::Deserializer::from_str(if json.trim().is_empty() { "{}" } else { &json });
     let (kind, mut out) = (Kind::Message(kind.clone()), Vec::new());
@@ -39,6 +47,9 @@ pub(crate) fn from_json(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, 
         message.deserialize(&mut parser).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let prefix = prefix(out.len() - start - PREFIX_BYTES)?;
         out[start..start + PREFIX_BYTES].copy_from_slice(&prefix);
+        if wanted == Messages::First {
+            break;
+        }
     }
     Ok(out.into())
 }
@@ -178,6 +189,8 @@ impl<'de> Visitor<'de> for Value<'_> {
                     return Ok(());
                 }
             }
+            // etcd reads every string that is no name as 0. Only for this one is that what the client means.
+            Kind::Enum(_) if text == "0" => return self.integer(0),
             Kind::Enum(kind) => {
                 if let Some(value) = kind.get_value_by_name(text) {
                     return self.integer(value.number().into());

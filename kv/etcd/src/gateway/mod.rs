@@ -37,7 +37,7 @@ use crate::services::grpc::unary::PREFIX_BYTES;
 use crate::services::pool::Pool;
 use crate::services::range::Whole;
 use etcd_proto::DESCRIPTORS;
-pub(crate) use from_json::from_json;
+pub(crate) use from_json::{Messages, from_json};
 use lines::Lines;
 pub(crate) use to_json::to_json;
 
@@ -237,7 +237,7 @@ impl CountedServices {
                 Err(status) => Lines::refused(status),
             }
         };
-        Ok(upgrade.accept(move |json| encode(input.clone(), json), call))
+        Ok(upgrade.accept(move |json| encode(input.clone(), json, Messages::All), call))
     }
 
     async fn post(
@@ -276,9 +276,10 @@ impl CountedServices {
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         let json = requests::whole(self.router.api(), body, REQUEST_BYTES_MAX).await?;
-        let (messages, held) = (encode(method.input(), json.bytes).await?, json.held);
+        let wanted = if method.is_client_streaming() { Messages::All } else { Messages::First };
+        let messages = encode(method.input(), json.bytes, wanted).await?;
         // A stream keeps its messages until it is polled.
-        let messages = responses::charged(messages, held);
+        let messages = responses::charged(messages, json.held);
         let mut request = grpc_request(method, parts)?.map(|()| Full::new(messages));
         request.extensions_mut().insert(Whole);
         checked(self.call(request).await)
@@ -314,8 +315,8 @@ async fn translate<T: Send + 'static>(
 }
 
 /// The JSON of a request as gRPC messages.
-async fn encode(kind: MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
-    translate(json.len(), move || from_json(&kind, &json)).await
+async fn encode(kind: MessageDescriptor, json: Bytes, wanted: Messages) -> Result<Bytes, Status> {
+    translate(json.len(), move || from_json(&kind, &json, wanted)).await
 }
 
 /// The size of the next message in gRPC's framing, if its prefix is complete.

@@ -14,7 +14,8 @@ fn kind(name: &str) -> MessageDescriptor {
 }
 
 fn parse<M: Message + Default>(name: &str, json: &str) -> Result<M, String> {
-    let framed = from_json(&kind(name), json.as_bytes()).map_err(|status| status.message().to_owned())?;
+    let framed = from_json(&kind(name), json.as_bytes(), Messages::All)
+        .map_err(|status| status.message().to_owned())?;
     Ok(M::decode(&framed[PREFIX_BYTES..]).unwrap())
 }
 
@@ -48,7 +49,7 @@ fn every_message_is_translated_as_the_reflection_library_does_it() {
     for kind in descriptors().all_messages().filter(|kind| kind.package_name() != "raftkvpb") {
         for choice in 0..5 {
             let json = example(&kind, choice, 5);
-            let framed = from_json(&kind, json.to_string().as_bytes()).unwrap();
+            let framed = from_json(&kind, json.to_string().as_bytes(), Messages::All).unwrap();
             let message = &framed[PREFIX_BYTES..];
             let expected = DynamicMessage::deserialize(kind.clone(), &json).unwrap();
             assert_eq!(DynamicMessage::decode(kind.clone(), message).unwrap(), expected);
@@ -80,7 +81,7 @@ fn a_request_can_be_written_in_many_ways() {
     let txn: pb::TxnRequest =
         parse("TxnRequest", r#"{"success":[{},{}],"failure":[{}],"success":[{}]}"#).unwrap();
     assert_eq!((txn.success.len(), txn.failure.len()), (1, 1));
-    let two = from_json(&kind("LeaseKeepAliveRequest"), br#"{"ID":1} {"ID":2}"#).unwrap();
+    let two = from_json(&kind("LeaseKeepAliveRequest"), br#"{"ID":1} {"ID":2}"#, Messages::All).unwrap();
     assert_eq!(two[..], [0, 0, 0, 0, 2, 8, 1, 0, 0, 0, 0, 2, 8, 2]);
 }
 

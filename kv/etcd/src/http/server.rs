@@ -165,8 +165,11 @@ impl Shared {
             return text(StatusCode::MISDIRECTED_REQUEST, reason);
         }
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let answer =
-            if client.may_use_gateway { self.gateway.answer(router, request).await } else { Err(request) };
+        let answer = match redirect_to_clean_path(request.uri()) {
+            Some(redirect) => Ok(redirect),
+            None if client.may_use_gateway => self.gateway.answer(router, request).await,
+            None => Err(request),
+        };
         let mut response = match answer {
             Ok(response) => response,
             Err(request) if is_probe => self.probes.answer(&request.map(drop), false).await,
@@ -181,6 +184,24 @@ impl Shared {
         self.http.add_cors(origin, response.headers_mut());
         response
     }
+}
+
+/// A client whose base URL ends with a slash asks for `//health`. etcd redirects it to the path with single slashes.
+fn redirect_to_clean_path(uri: &http::Uri) -> Option<Response<Body>> {
+    // A browser would take `/\name` for another host.
+    if !uri.path().contains("//") || uri.path().contains('\\') {
+        return None;
+    }
+    let mut location = uri.path().to_owned();
+    while location.contains("//") {
+        location = location.replace("//", "/");
+    }
+    if let Some(query) = uri.query() {
+        location = format!("{location}?{query}");
+    }
+    let mut response = text(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect\n");
+    response.headers_mut().insert(header::LOCATION, header::HeaderValue::from_str(&location).ok()?);
+    Some(response)
 }
 
 fn connection_builder() -> auto::Builder<TokioExecutor> {

@@ -56,7 +56,7 @@ fn the_gateway_answers_like_that_of_etcd() {
             ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#, 200, r#"{"header":{"revision":"2"}}"#),
             (
                 "/v3beta/kv/range",
-                r#"{"key":"Zm9v","unknown":1}"#,
+                r#"{"key":"Zm9v","unknown":1,"sort_order":"0"} and more"#,
                 200,
                 r#"{"count":"1","header":{"revision":"2"},"kvs":[{"create_revision":"2","key":"Zm9v","mod_revision":"2","value":"YmFy","version":"1"}]}"#,
             ),
@@ -98,6 +98,8 @@ fn the_gateway_answers_like_that_of_etcd() {
         assert_eq!(send(&address, "GET", "/v3/kv/range", "").await.0, 405);
         assert_eq!(send(&address, "POST", "/v3/kv/nothing", "{}").await.0, 404);
         assert_eq!(send(&address, "GET", "/nothing", "").await.0, 404);
+        assert_eq!(send(&address, "GET", "//health", "").await.0, 307);
+        assert_eq!(send(&address, "POST", "/v3//kv/range", "").await.0, 307);
     });
 }
 
