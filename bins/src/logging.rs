@@ -5,6 +5,7 @@
 //! or write are dropped.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
@@ -32,6 +33,9 @@ static BACKLOG: Mutex<Backlog> =
     Mutex::new(Backlog { lines: VecDeque::new(), unwritten_bytes: 0, is_stalled: false, dropped_lines: 0 });
 static BACKLOG_CHANGED: Condvar = Condvar::new();
 
+/// The files that get each line too.
+static FILES: Mutex<Vec<File>> = Mutex::new(Vec::new());
+
 /// Starts logging to stderr. `RUST_LOG` sets the level. If it is not set, the level is `default`.
 pub(crate) fn log(format: LogFormat, default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
@@ -40,6 +44,13 @@ pub(crate) fn log(format: LogFormat, default: &str) {
         LogFormat::Text => logs.with_target(false).with_ansi(io::stderr().is_terminal()).init(),
         LogFormat::Json => logs.json().flatten_event(true).init(),
     }
+}
+
+/// Appends all later lines to this file too.
+pub(crate) fn append_to(path: &str) -> io::Result<()> {
+    let file = File::options().create(true).append(true).open(path)?;
+    FILES.lock().unwrap_or_else(PoisonError::into_inner).push(file);
+    Ok(())
 }
 
 /// Writes a line that ends with a line break, after all earlier ones.
@@ -93,6 +104,10 @@ fn write_backlog() {
     let mut has_failed = false;
     loop {
         let line = next_line();
+        for file in FILES.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
+            // If the file's disk is full, stderr still gets the line.
+            let _ = file.write_all(&line);
+        }
         // A failed write may have left half a line.
         let separator: &[u8] = if has_failed { b"\n" } else { b"" };
         has_failed = io::stderr().write_all(&[separator, &line].concat()).is_err();

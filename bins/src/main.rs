@@ -127,6 +127,7 @@ fn arguments() -> Vec<OsString> {
 /// Parses the arguments of this process.
 fn parse() -> Result<Cli, clap::Error> {
     let args = arguments();
+    cli::refuse_proxies(&args)?;
     Cli::try_parse_from(&args).map_err(|error| {
         if !error.use_stderr() {
             return error;

@@ -8,6 +8,7 @@ mod file;
 mod http;
 mod inert;
 mod list;
+mod log;
 pub(super) mod restored;
 mod tls;
 
@@ -30,6 +31,7 @@ pub(crate) use auth::JwtOptions;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
+use log::LogArgs;
 use tls::TlsArgs;
 
 /// etcd takes shorter intervals than a tick of raftkv. They are rounded up.
@@ -110,6 +112,8 @@ pub(crate) struct EtcdArgs {
     /// Level of the log; RUST_LOG overrides it
     #[arg(long, value_parser = log_level, value_name = "debug|info|warn|error")]
     log_level: Option<String>,
+    #[command(flatten)]
+    log: LogArgs,
     #[command(flatten)]
     tls: TlsArgs,
     #[command(flatten)]
@@ -228,6 +232,16 @@ pub(crate) fn as_for_etcd(
     args
 }
 
+/// etcd's binary is also its two proxies, and a link with the name `etcd` may be started as one.
+pub(crate) fn refuse_proxies(args: &[OsString]) -> Result<(), clap::Error> {
+    let Some(proxy @ ("grpc-proxy" | "gateway")) = args.get(1).and_then(|arg| arg.to_str()) else {
+        return Ok(());
+    };
+    let message =
+        format!("raftkv has no `{proxy}`; run that of etcd's own binary, which works in front of raftkv\n");
+    Err(clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, message))
+}
+
 fn wrong<T>(message: String) -> Result<T, ConfigError> {
     Err(ConfigError::Value(message))
 }
@@ -242,8 +256,9 @@ fn possible_request_bytes(bytes: u64) -> u64 {
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl EtcdArgs {
-    /// Logs which flags have no effect.
+    /// Opens the files of `--log-outputs`, and logs which flags have no effect.
     pub(crate) fn log_flags_without_effect(&self, tls: &Tls) {
+        self.log.open_files();
         if let Some(path) = &self.config_file {
             tracing::info!("{} is used, so all flags and variables of etcd are ignored", path.display());
         }

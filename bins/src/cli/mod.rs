@@ -33,7 +33,7 @@ use crate::version::VERSION;
 pub(crate) use bench::BenchArgs;
 use etcd::EtcdArgs;
 pub(crate) use etcd::restored::{RestoredMembers, is_restored};
-pub(crate) use etcd::{JwtOptions, as_for_etcd};
+pub(crate) use etcd::{JwtOptions, as_for_etcd, refuse_proxies};
 pub(crate) use follow::{CutArgs, CutCommand, FollowArgs, MigrateArgs, SourceArgs, StandbyArgs, SwitchArgs};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
@@ -344,10 +344,10 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,
     /// Address to listen on for peers; may be a list of URLs [default: this member's peer address]
-    #[arg(long, alias = "listen-peer-urls", value_name = "HOST:PORT")]
+    #[arg(long, visible_alias = "listen-peer-urls", value_name = "HOST:PORT")]
     pub(crate) peer_listen: Option<String>,
     /// Address to listen on for clients; may be a list of URLs [default: this member's client address]
-    #[arg(long, alias = "listen-client-urls", value_name = "HOST:PORT")]
+    #[arg(long, visible_alias = "listen-client-urls", value_name = "HOST:PORT")]
     pub(crate) client_listen: Option<String>,
     /// A member of the cluster; repeat for each, including this node
     #[arg(long = "member", value_name = "ID=PEER,CLIENT")]

@@ -79,3 +79,18 @@ fn impossible_arguments_are_usage_errors() {
         assert_eq!(error.exit_code(), 2, "{line}");
     }
 }
+
+#[test]
+fn lists_of_urls_may_have_spaces_and_a_comma_at_the_end() {
+    let cli = Cli::parse_from("raftkv|serve|--source=http://a:1, http://b:1,|--front=http://c:1,".split('|'));
+    let Command::Serve(args) = cli.command else { panic!("{cli:?}") };
+    assert_eq!(args.follow.source.urls(), ["http://a:1", "http://b:1"]);
+    assert_eq!(args.follow.front_urls(), ["http://c:1"]);
+}
+
+#[test]
+fn the_proxies_of_etcd_are_refused_with_advice() {
+    let error = refuse_proxies(&["etcd".into(), "grpc-proxy".into(), "start".into()]).unwrap_err();
+    assert!(error.to_string().contains("in front of raftkv"), "{error}");
+    assert!(refuse_proxies(&["raftkv".into(), "get".into(), "gateway".into()]).is_ok());
+}

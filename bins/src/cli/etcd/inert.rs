@@ -53,10 +53,7 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ("the limit is fixed", &["max-concurrent-streams"]),
     ("--log-level sets the level", &["debug", "log-package-levels"]),
     ("clients are served from the start", &["experimental-wait-cluster-ready-timeout"]),
-    (
-        "the log goes to stderr",
-        &["enable-log-rotation", "log-output", "log-outputs", "log-rotation-config-json"],
-    ),
+    ("log files are not rotated", &["log-rotation-config-json"]),
     ("the log is in the data directory", &["wal-dir"]),
     (
         "the log is kept for each follower while that is cheaper than a snapshot",

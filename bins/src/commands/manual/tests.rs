@@ -35,6 +35,9 @@ fn options<'a>(page: &mut String, args: impl Iterator<Item = &'a Arg>) {
         if !values.is_empty() && arg.get_action().takes_values() && !arg.is_hide_possible_values_set() {
             write!(meaning, ": {}", values.join(", ")).unwrap();
         }
+        for alias in arg.get_visible_aliases().unwrap_or_default() {
+            write!(meaning, " (also `--{alias}`)").unwrap();
+        }
         if let Some(variable) = arg.get_env() {
             write!(meaning, " (`{}`)", variable.display()).unwrap();
         }
