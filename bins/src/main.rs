@@ -6,10 +6,12 @@
 mod cli;
 mod commands;
 mod config;
+mod environment;
 mod failure;
 mod logging;
 mod net;
 mod output;
+mod owner;
 mod serve;
 mod source;
 mod tls;
@@ -125,6 +127,7 @@ fn arguments() -> Vec<OsString> {
 /// Parses the arguments of this process.
 fn parse() -> Result<Cli, clap::Error> {
     let args = arguments();
+    cli::refuse_proxies(&args)?;
     Cli::try_parse_from(&args).map_err(|error| {
         if !error.use_stderr() {
             return error;
@@ -139,6 +142,7 @@ fn parse() -> Result<Cli, clap::Error> {
 }
 
 fn main() -> ExitCode {
+    environment::remove_empty_variables();
     let code = run_program();
     logging::finish();
     code
