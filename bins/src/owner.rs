@@ -8,12 +8,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
+use raft::datadir::LOST_AND_FOUND;
 use rustix::fs::{Dir, Mode, OFlags, openat};
 use rustix::process::geteuid;
 
 const ROOT: u32 = 0;
-/// Belongs to the file system.
-const LOST_AND_FOUND: &str = "lost+found";
 
 /// A warning if this process is root, and `dir` belongs to another user or will be created in a directory that does.
 pub(crate) fn warning(dir: &Path) -> Option<String> {

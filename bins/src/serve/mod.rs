@@ -296,6 +296,9 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
     args.etcd.log_flags_without_effect(&config.tls);
+    if let Some(warning) = crate::owner::warning(&config.data_dir) {
+        tracing::warn!("{warning}");
+    }
     for address in config.addresses_without_certificates() {
         let url = address::url(address, "http");
         tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");

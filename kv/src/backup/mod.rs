@@ -47,6 +47,3 @@ pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit, visit_
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
-
-/// A fresh volume has this directory at its root, and still counts as empty.
-pub(crate) const LOST_AND_FOUND: &str = "lost+found";

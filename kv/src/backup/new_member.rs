@@ -9,7 +9,6 @@ use raft::disk::{DirLock, LOCK_FILE, SharedDisk};
 use raft::identity::{self, COPY_FILE, IDENTITY_FILE};
 use raft::snapshot::{NO_CLUSTER, Origin, SnapshotDir, restore_dir, verify_backup};
 
-use super::LOST_AND_FOUND;
 use super::error::{BackupError, in_state};
 use super::first_state::FirstState;
 use super::losses::DamagedVersion;
@@ -165,7 +164,7 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     let check = || {
         let names = disk.list(data_dir).map_err(in_dir)?;
         let is_free = names.iter().all(|name| match name.as_str() {
-            LOCK_FILE | LOST_AND_FOUND | COPY_FILE | datadir::FORCED => true,
+            LOCK_FILE | datadir::LOST_AND_FOUND | COPY_FILE | datadir::FORCED => true,
             // A node that has only waited for a cluster has promised nothing.
             IDENTITY_FILE => {
                 identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))

@@ -184,3 +184,6 @@ pub(crate) const QUARANTINED: [&str; 9] =
 
 /// The folders that a recovery or a restore empties, except for `store/remains`. In `snapshots`, it removes only the member's own files.
 pub const EMPTIED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];
+
+/// A folder that file systems put at a mount point. It is not raftkv's, and a directory with only this is empty.
+pub const LOST_AND_FOUND: &str = "lost+found";

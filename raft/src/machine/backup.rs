@@ -58,7 +58,7 @@ pub(super) fn restore(
         let has_waited =
             identity::load(&**disk, dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()));
         let is_free = |name: &String| {
-            [LOCK_FILE, "lost+found"].contains(&name.as_str())
+            [LOCK_FILE, crate::datadir::LOST_AND_FOUND].contains(&name.as_str())
                 || staging.ends_with(name)
                 || (has_waited && IDENTITY_FILES.contains(&name.as_str()))
         };

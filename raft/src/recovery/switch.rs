@@ -14,9 +14,6 @@ use crate::identity::{self, ClusterRecord, Identity};
 use crate::lineage;
 use crate::snapshot::{self, Origin, restore_dir, verify_backup};
 
-/// A folder that file systems put at a mount point.
-const LOST_AND_FOUND: &str = "lost+found";
-
 /// Returns the id of the new cluster.
 pub(super) fn to_new_cluster<D: Recoverable>(
     survivor: &Survivor<D>,
@@ -112,7 +109,7 @@ pub fn empty(disk: &dyn Disk, dir: &Path, by: Replacement, stays: fn(&str) -> bo
     if !disk.exists(dir)? {
         return Ok(());
     }
-    for name in disk.list(dir)?.iter().filter(|name| *name != LOST_AND_FOUND && !stays(name)) {
+    for name in disk.list(dir)?.iter().filter(|name| *name != datadir::LOST_AND_FOUND && !stays(name)) {
         remove::tree(disk, &dir.join(name), by)?;
     }
     disk.sync_dir(dir)
