@@ -164,7 +164,9 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     let check = || {
         let names = disk.list(data_dir).map_err(in_dir)?;
         let is_free = names.iter().all(|name| match name.as_str() {
-            LOCK_FILE | datadir::LOST_AND_FOUND | COPY_FILE | datadir::FORCED => true,
+            LOCK_FILE | datadir::LOST_AND_FOUND | COPY_FILE | datadir::FORCED | datadir::FORCED_STAGED => {
+                true
+            }
             // A node that has only waited for a cluster has promised nothing.
             IDENTITY_FILE => {
                 identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))

@@ -134,16 +134,18 @@ names! {
     /// A new value file of a restored state, until its snapshot has it.
     RESTORED_FILE_PREFIX = "values-", "restore/{}N.tmp", "recovery", Temporary;
     /// The last start was asked to recover, so the next one ignores that request.
-    FORCED = "FORCED", "{}", "recovery", Record;
+    FORCED = "FORCED", "{}", "supervisor", Record;
+    /// The next `FORCED`.
+    FORCED_STAGED = "FORCED.tmp", "{}", "supervisor", Temporary;
 
     /// After a split brain, keeps the member stopped until a person has chosen a side.
     CONFLICT = "CONFLICT", "{}", "node", Record;
     /// The next `CONFLICT`.
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "node", Temporary;
     /// The quarantined files of a removed member. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
-    QUARANTINE_PREFIX = "removed-", "{}ID/", "self-healing", Data;
+    QUARANTINE_PREFIX = "removed-", "{}ID/", "supervisor", Data;
     /// Quarantined files, until all of them are moved.
-    QUARANTINE_BEGUN = "removed.new", "{}/", "self-healing", Data;
+    QUARANTINE_BEGUN = "removed.new", "{}/", "supervisor", Data;
     /// A snapshot of the source, while the leader loads it.
     SOURCE_SNAPSHOT = "source.db.tmp", "{}", "following", Temporary;
     /// The certificates and keys of `--auto-tls` and `--peer-auto-tls`.

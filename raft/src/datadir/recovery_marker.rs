@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::remove::{self, Replacement};
-use super::{FORCED, write_new};
+use super::{FORCED, FORCED_STAGED, replace};
 use crate::disk::{Disk, OpenMode};
 
 /// If the request has named a cluster, a line with its id follows.
@@ -50,10 +50,10 @@ impl RecoveryMarker {
     /// Writes or removes the file, durably.
     pub(crate) fn store(marker: Option<Self>, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk.create_dir_all(dir)?;
-        remove::file(disk, &dir.join(FORCED), Replacement::NoData)?;
         if let Some(marker) = marker {
-            write_new(disk, &dir.join(FORCED), marker.encode().as_bytes())?;
+            return replace(disk, dir, FORCED_STAGED, &[FORCED], marker.encode().as_bytes());
         }
+        remove::file(disk, &dir.join(FORCED), Replacement::NoData)?;
         disk.sync_dir(dir)
     }
 
