@@ -79,7 +79,10 @@ impl Situation<'_> {
                 continue;
             }
             let is_gone = |id: &NodeId| {
-                self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"))
+                let is_silent =
+                    self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"));
+                let is_spared = successor.is_none() && !is_listed && self.may_be_unlisted_by_mistake(*id);
+                is_silent && !is_spared
             };
             let gone: Vec<NodeId> = ids.filter(is_gone).collect();
             let promoted = successor
@@ -88,6 +91,19 @@ impl Situation<'_> {
             changes.extend(gone.into_iter().map(Change::Remove).chain(promoted.map(Change::Promote)));
         }
         changes
+    }
+
+    /// A wrong list must not cost a member its place while it merely restarts. A list is doubtful in two cases:
+    ///
+    /// - It names no member that answers, not even the leader. It may be that of another cluster.
+    /// - It has this member's address under another name, which may be misspelt. That ends when a new member has caught up there.
+    fn may_be_unlisted_by_mistake(&self, id: NodeId) -> bool {
+        let Some(Member { address, .. }) = self.configuration.nodes.get(&id) else { return false };
+        let answering = || self.caught_up.iter().filter_map(|id| self.configuration.nodes.get(id));
+        let names_nobody = !answering().any(|member| self.list.contains_key(&self.name_of(member)));
+        let is_address_listed = self.list.values().any(|listed| overlap(listed, address));
+        let is_address_taken = answering().any(|member| overlap(&member.address, address));
+        (names_nobody || (is_address_listed && !is_address_taken)) && !crate::mutant!("heal-trusts-spelling")
     }
 
     /// The silent members that stay because they have no name. The operator has added them by their ids, and no list can speak of them.
@@ -211,6 +227,19 @@ mod tests {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
         }
+    }
+
+    #[test]
+    fn a_foreign_or_misspelt_list_removes_nobody() {
+        let removals = |members: &str| {
+            let mut configuration = configuration(members);
+            configuration.nodes.values_mut().for_each(|member| member.address.make_ascii_lowercase());
+            text(judge(&configuration, &[3], &[], |it| it.removals()))
+        };
+        for members in ["1x 2y 3z", "1A 2B 3C", "1a 2b 3C"] {
+            assert_eq!(removals(members), "", "{members}");
+        }
+        assert_eq!(removals("1a 2b 3C 4c"), "remove 3", "it was renamed, with a new disk");
     }
 
     #[test]

@@ -335,7 +335,18 @@ impl<S: Service> Operator<'_, S> {
         };
         (0..self.size).for_each(|pod| self.pods.set_list(pod, list.clone()));
         self.pass(PATIENCE_NS).await?;
+        let restarts = list.contains_key("misspelt");
+        if restarts {
+            self.expect_voters(before.clone(), "a member that answers is not removed")?;
+            self.pods.stop(order[0]);
+            self.pass(PATIENCE_NS).await?;
+        }
         self.spread_list(self.size).await?;
+        if restarts {
+            self.pods.start(order[0]);
+            self.settle().await?;
+            return self.expect_voters(before, "a member whose address is listed stays");
+        }
         self.expect_voters(before, "a member that answers is not removed")
     }
 
