@@ -9,7 +9,8 @@ use crate::auth::Auth;
 pub use crate::recovery::scratch::temporary_store_bytes;
 pub use crate::server::program::{Host, supervise};
 pub use crate::server::service::health::{
-    health_reports, is_stranded, own_health, set_follower_health, until_stranded, why_no_promotion,
+    healing_obstacle, health_reports, is_stranded, own_health, set_follower_health, until_stranded,
+    why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};
 use crate::store::MemoryDisk;

@@ -98,7 +98,14 @@ impl maintenance_server::Maintenance for Maintenance {
             self.0.access().admit(Rule::Root).await.map_err(|error| status(&error))?;
         }
         let members = match (action, alarm) {
-            (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => alarmed(&self.0).await?,
+            (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => {
+                let members = alarmed(&self.0).await?;
+                // `etcdctl endpoint health` ends with this call, and runbooks then replace the next disk. etcd's learners refuse it too.
+                if let Some(why) = kv::internal::healing_obstacle(&self.0) {
+                    return Err(Status::unavailable(format!("not ready: {why}")));
+                }
+                members
+            }
             (AlarmAction::Activate, pb::AlarmType::Nospace) => {
                 self.set_alarm(member, true).await?;
                 vec![member]

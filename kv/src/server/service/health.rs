@@ -35,6 +35,13 @@ pub fn own_health(api: &Api) -> Health {
     api.service.health()
 }
 
+/// Why the next member must not be replaced yet, if this one is self-healing.
+#[must_use]
+pub fn healing_obstacle(api: &Api) -> Option<&'static str> {
+    let heals = api.service.heals.load(std::sync::atomic::Ordering::Relaxed);
+    if heals { api.monitor().role_obstacle() } else { None }
+}
+
 /// The health of each member that answers within a second or an election timeout, this one included. It needs no leader, and
 /// checks no rights.
 pub async fn health_reports(api: &Api) -> Reports {
