@@ -20,6 +20,7 @@ pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<Exit
         // Intended: a service manager must not restart the node.
         StopReason::Removed => {
             tracing::warn!("{}", explain_removal(config));
+            super::systemd::notify_ready();
             Ok(ExitCode::SUCCESS)
         }
         StopReason::Failed(_) => Err(Failure::NotDone(reason.to_string())),

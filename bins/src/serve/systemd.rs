@@ -6,15 +6,24 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use kv::server::Node;
 
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+
 /// Does nothing unless systemd has started this process.
 pub(super) async fn notify_when_ready(node: &Node) -> Infallible {
-    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+    if std::env::var_os(SOCKET_VARIABLE).is_some() {
         node.started().await;
-        if let Err(error) = notify(&socket) {
-            tracing::warn!(%error, "cannot tell systemd that this node is ready");
-        }
+        notify_ready();
     }
     std::future::pending().await
+}
+
+/// A process must call this before it ends on purpose. Otherwise systemd takes even the exit code 0 for a failure, and restarts it.
+pub(super) fn notify_ready() {
+    if let Some(socket) = std::env::var_os(SOCKET_VARIABLE)
+        && let Err(error) = notify(&socket)
+    {
+        tracing::warn!(%error, "cannot tell systemd that this node is ready");
+    }
 }
 
 fn notify(socket: &OsStr) -> std::io::Result<()> {
