@@ -438,7 +438,7 @@ impl ServeArgs {
     /// Lets a restore into the data directory decide on the members, if etcd's options name them.
     pub(crate) fn after_restore(mut self) -> Result<Self, ConfigError> {
         if let Some(dir) = self.data_dir().filter(|_| self.names_members()) {
-            self.etcd.follow_restore(&dir)?;
+            self.etcd.follow_restore(&dir, self.self_healing == Some(true))?;
             self.data_dir = Some(dir);
         }
         Ok(self)

@@ -63,6 +63,9 @@ fn bootstrap(name: &str, args: &ServeArgs, config: &NodeConfig) -> Result<Bootst
     if let Some(restore) = start.restore() {
         return Ok(BootstrapIntent::Restore { by: restore.name.clone() });
     }
+    if RestoredMembers::load(&config.data_dir)?.is_some_and(|members| members.count() == 1) {
+        return Ok(BootstrapIntent::RestoredAlone);
+    }
     if start.guards_backups()
         && let Some(backup) = newest(config, start.abandoned())?
     {

@@ -94,9 +94,15 @@ async fn begins_alone(
     options: &NodeOptions,
     recoverer: &Recoverer,
 ) -> Result<bool, PrepareError> {
-    if intent.recover != Some(RecoveryRequest::Forced) {
-        return Ok(false);
-    }
+    let order = match &intent.members {
+        _ if intent.recover == Some(RecoveryRequest::Forced) => "--force-new-cluster",
+        Members::SelfHealing(SelfHealing { bootstrap: BootstrapIntent::RestoredAlone, .. })
+            if disk.has_backup =>
+        {
+            "the restore's --initial-cluster of one"
+        }
+        _ => return Ok(false),
+    };
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
         LoneStart::Needless => return Ok(false),
         LoneStart::NoData => return Err(PrepareError::ForcedWithoutData { path: options.data_dir.clone() }),
@@ -105,7 +111,7 @@ async fn begins_alone(
     };
     if !is_alone {
         tracing::warn!(
-            "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+            "{order} is refused, and this member starts as usual: another member has it too, or a cluster works"
         );
     }
     Ok(is_alone)

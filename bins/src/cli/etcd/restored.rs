@@ -74,18 +74,26 @@ impl RestoredMembers {
 
 impl EtcdArgs {
     /// Makes a node that was restored into `data_dir` form a cluster, with the members that the restore has named.
-    pub(crate) fn follow_restore(&mut self, data_dir: &Path) -> Result<(), ConfigError> {
+    pub(crate) fn follow_restore(&mut self, data_dir: &Path, heals: bool) -> Result<(), ConfigError> {
         if !is_restored(data_dir) {
             return Ok(());
         }
         self.initial_cluster_state = Some(ClusterState::New);
-        match RestoredMembers::load(data_dir)? {
-            // Its own flags know best how it is reached.
-            Some(members) if members.count() == 1 => self.initial_cluster = None,
-            Some(members) => {
-                (self.name, self.initial_cluster) = (Some(members.name), Some(members.initial_cluster))
+        let Some(members) = RestoredMembers::load(data_dir)? else { return Ok(()) };
+        if members.count() == 1 {
+            // Its own flags know best how it is reached. With self-healing it begins alone, and the listed members join it.
+            if !heals {
+                self.initial_cluster = None;
+                self.initial_cluster_file = None;
             }
-            None => {}
+            return Ok(());
+        }
+        let restored = Self { initial_cluster: Some(members.initial_cluster), ..Self::default() };
+        self.name = Some(members.name);
+        // A file with the same members stays in use, so that self-healing follows its later changes.
+        if self.listed().ok() != Some(restored.listed()?) {
+            self.initial_cluster = restored.initial_cluster;
+            self.initial_cluster_file = None;
         }
         Ok(())
     }

@@ -46,6 +46,8 @@ pub enum BootstrapIntent {
         /// The name of that member.
         by: String,
     },
+    /// The operator has restored a backup here, and has named this member as its only one. The listed members join it.
+    RestoredAlone,
     /// A cluster has written backups, so an empty one would hide the loss of its data.
     BackupsExist {
         /// Tells the operator how to restore or abandon them.
