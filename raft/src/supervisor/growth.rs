@@ -9,11 +9,14 @@
 //!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered.
 //!
 //! Any other single voter takes writes. After a recovery its disk is the only copy of all data anyway, and the others may never return.
+//! For the same reason, a recovered cluster is ready once nobody has been joining it for [`RECOVERED_PATIENCE`]. Otherwise a load
+//! balancer would keep clients from it for good.
 //!
 //! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
 //! out of service. So nothing is stored, and nothing is agreed with other members.
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use super::{PAUSE, Supervisor, lock};
 use crate::address::overlap;
@@ -25,6 +28,9 @@ use crate::supervisor::decide::List;
 
 /// The fewest voters of which one may fail.
 const REDUNDANT_VOTERS: usize = 3;
+
+/// Several times as long as it takes to add a listed member that runs.
+const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
 
 /// How many voters a member waits for. By default it waits for none, as without self-healing.
 #[derive(Debug, Default)]
@@ -90,6 +96,7 @@ impl Supervisor {
         let mut last_list = None;
         let mut has_warned = false;
         let mut rounds = 0_u64;
+        let mut last_growth = self.clock.now();
         loop {
             let membership = raft.membership().borrow().clone();
             let voters = membership.configuration.voters.len();
@@ -114,6 +121,16 @@ impl Supervisor {
             }
             rounds += 1;
             if votes && membership.committed && voters >= wanted {
+                return self.voter_target.set(0);
+            }
+            if !votes || !membership.committed || !membership.configuration.joining.is_empty() {
+                last_growth = self.clock.now();
+            } else if self.clock.now().since(last_growth) >= RECOVERED_PATIENCE
+                && self.is_cluster_recovered().await
+            {
+                tracing::warn!(
+                    "self-healing: nobody joins the recovered cluster, so this member is ready with {voters} of {wanted} voters; none may fail"
+                );
                 return self.voter_target.set(0);
             }
             clock::sleep(&*self.clock, PAUSE).await;
