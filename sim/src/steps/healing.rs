@@ -50,6 +50,8 @@ impl Service for Store {
     type Reader = KvReader;
     type Attachment = Api;
 
+    const HAS_FLAGS: bool = true;
+
     fn cut_power(store: &MemoryDisk) {
         store.cut_power();
     }
@@ -90,6 +92,15 @@ fn follow_files(Volume { disk, store, .. }: &Volume<Store>) {
     if !disk.is_off() && matches!(disk.exists(&Path::new(DATA_DIR).join("store")), Ok(false)) {
         store.clear();
     }
+}
+
+/// Restores the operator's backup on a pod. `begins` is called before the data directory changes.
+fn restore(pods: &Pods<Store>, pod: usize, disk: &SharedDisk, begins: impl FnOnce()) -> io::Result<()> {
+    pods.note(&format!("p{pod} restores the backup"));
+    let path = Path::new("/backup");
+    pods.copy_backup(&**disk, path)?;
+    begins();
+    backup::restore(disk, path, DATA_DIR.as_ref(), REVISION_BUMP).map(drop).map_err(io::Error::other)
 }
 
 struct Processes(Pods<Store>);
@@ -144,6 +155,9 @@ impl Host for Process<'_> {
 impl Processes {
     async fn serve(&self, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {
         let environment = self.environment(pod, seed, disk);
+        if self.configure(pod, |it| std::mem::take(&mut it.restores_first)) {
+            restore(self, pod, &environment.disk, || {}).map_err(|error| error.to_string())?;
+        }
         let mut setup = self.served(pod, seed);
         let intent = self.intent(pod, environment.disk.clone());
         if matches!(intent.members, Members::ByAddress) {
@@ -219,13 +233,7 @@ impl Processes {
 
     fn restorer(&self, pod: usize, disk: SharedDisk) -> RestoreBackup {
         let pods = self.0.clone();
-        Arc::new(move || {
-            pods.note(&format!("p{pod} restores the backup"));
-            let path = Path::new("/backup");
-            pods.copy_backup(&*disk, path)?;
-            pods.may_lose_power(pod);
-            backup::restore(&disk, path, DATA_DIR.as_ref(), REVISION_BUMP).map(drop).map_err(io::Error::other)
-        })
+        Arc::new(move || restore(&pods, pod, &disk, || pods.may_lose_power(pod)))
     }
 
     async fn write(&self, pod: usize, node: &Node) -> Infallible {

@@ -11,7 +11,7 @@ const READY: &str = "ready means that the next member may fail";
 
 impl<S: Service> Operator<'_, S> {
     /// All volumes are lost, and with them all writes but those in `saved`.
-    fn lose_volumes(&self, saved: &Keys) {
+    pub(super) fn lose_volumes(&self, saved: &Keys) {
         self.wipe(&Vec::from_iter(0..self.size));
         self.pods.ledger(|ledger| ledger.keep_only(saved));
         self.pods.allow_another_cluster();

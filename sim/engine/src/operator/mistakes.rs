@@ -508,7 +508,7 @@ impl<S: Service> Operator<'_, S> {
         self.decide().await
     }
 
-    fn turn_healing_on(&self) {
+    pub(super) fn turn_healing_on(&self) {
         self.stop_all();
         (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.heals = true));
         self.start_all();

@@ -1,5 +1,5 @@
 //! Checks the life cycle of self-healing members (docs/adr/0022). An operator carries out the [steps](Act) of the plan: those of the
-//! manual are here, and the others in `mistakes`. Nobody changes the membership by hand.
+//! manual are here, and the others in `mistakes`. Only `flags` changes the membership by hand.
 //!
 //! Here a machine changes its id, which the run's cluster cannot do. So the operator has a cluster of its own (`pods`), on each member of
 //! which a client writes. The pods run the store or a user's type ([`Service`]). The rules:
@@ -10,6 +10,7 @@
 //!   decision, following its advice is enough for that.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
 
+mod flags;
 mod growth;
 mod ledger;
 mod mistakes;
@@ -136,6 +137,9 @@ impl<S: Service> Operator<'_, S> {
             Act::HurryNewCluster => self.hurry_new_cluster().await,
             Act::LoseRestorer => self.lose_restorer().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
+            Act::ReplaceByHand | Act::ForceRestored if !S::HAS_FLAGS => Ok(()),
+            Act::ReplaceByHand => self.replace_by_hand().await,
+            Act::ForceRestored => self.force_restored().await,
             Act::TakeOver | Act::PromoteStandby | Act::CutSites => {
                 unreachable!("{act:?} has clusters of its own")
             }

@@ -44,6 +44,9 @@ pub trait Service: Clone + Send + Sync + 'static {
     /// What a process leaves with its pod until it ends.
     type Attachment: Send;
 
+    /// Whether it is started with the flags of `raftkv serve`.
+    const HAS_FLAGS: bool = false;
+
     /// The store loses what is not durable.
     fn cut_power(_: &Self::Store) {}
 
@@ -129,9 +132,11 @@ pub struct Pod<S: Service> {
     /// The pod whose name it has.
     pub name: usize,
     pub is_forced: bool,
+    /// Whether the operator restores the backup before its next start.
+    pub restores_first: bool,
     /// Which cluster it may form, and to which one it is pinned.
     pub founding: (Bootstrap, Option<u128>),
-    /// Without self-healing, it must be a member.
+    /// Without self-healing, [`Bootstrap::Never`] stands for `--initial-cluster-state existing`.
     pub heals: bool,
     pub attachment: Option<S::Attachment>,
     pub is_ready: bool,
@@ -217,6 +222,7 @@ impl<S: Service> Pods<S> {
             list: list(3),
             name,
             is_forced: false,
+            restores_first: false,
             founding: (Bootstrap::WithAll, None),
             heals: true,
             attachment: None,

@@ -71,6 +71,10 @@ pub enum Act {
     LoseRestorer,
     /// One member of a cluster that works is recovered while no member has self-healing.
     RecoverWithoutHealing,
+    /// Replaces a member without self-healing, as in etcd, and first forgets to change its flags.
+    ReplaceByHand,
+    /// Restores a backup on one pod or on all, and starts them with `--force-new-cluster`.
+    ForceRestored,
     /// A cluster takes over from another one at its addresses, and gives back, several times.
     TakeOver,
     /// Two sites are each other's standby in turn, until one is lost.

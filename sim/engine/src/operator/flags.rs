@@ -1,0 +1,88 @@
+//! The steps of an operator who follows etcd's runbooks, and so changes the flags of a start.
+
+use std::time::Duration;
+
+use raft::clock::timeout;
+use raft::core::{Change, Member, NodeId, RoleName};
+use raft::supervisor::decide::Bootstrap;
+use raft::supervisor::next_id;
+
+use super::{Operator, Service};
+use crate::report::Failure;
+use crate::simulation::{HEAL_NS_MAX, SECOND};
+
+impl<S: Service> Operator<'_, S> {
+    /// With the flags of the first day, an empty member must be refused. Once it is added, it must join under its new id.
+    pub(super) async fn replace_by_hand(&mut self) -> Result<(), Failure> {
+        self.stop_all();
+        (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.heals = false));
+        self.start_all();
+        self.settle().await?;
+        let pod = self.random.range(0..self.size);
+        let Some(former) = self.pods.raft(pod).map(|raft| raft.id()) else { unreachable!("all pods vote") };
+        self.wipe(&[pod]);
+        self.pods.allow_exit("cluster");
+        self.pods.start(pod);
+        self.wait("an empty member does not bootstrap beside its cluster", || {
+            self.pods.last_exit(pod).is_some()
+        })
+        .await?;
+
+        self.pods.stop(pod);
+        self.pods.configure(pod, |it| it.founding.0 = Bootstrap::Never);
+        self.replace_member(former, &format!("p{pod}:peer")).await?;
+        self.pods.start(pod);
+        self.settle().await?;
+        self.pods.configure(pod, |it| it.founding.0 = Bootstrap::WithAll);
+        self.turn_healing_on();
+        Ok(())
+    }
+
+    /// What `etcdctl member remove` and `etcdctl member add` do.
+    async fn replace_member(&self, former: NodeId, address: &str) -> Result<(), Failure> {
+        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        while self.context.time.now_ns() < end_ns {
+            self.pass(SECOND / 4).await?;
+            let mut members = (0..self.size).filter_map(|pod| self.pods.raft(pod));
+            let Some(leader) = members.find(|raft| raft.leadership().borrow().role == RoleName::Leader)
+            else {
+                continue;
+            };
+            let membership = leader.membership().borrow().clone();
+            let configuration = &membership.configuration;
+            let change = if !membership.committed {
+                continue;
+            } else if configuration.contains(former) {
+                Change::Remove(former)
+            } else if configuration.joining.is_empty() {
+                Change::AddLearner { id: next_id(configuration), member: Member::at(address), joining: true }
+            } else {
+                return Ok(());
+            };
+            let _ =
+                timeout(&self.pods.clock(), Duration::from_secs(2), leader.change_membership(vec![change]))
+                    .await;
+        }
+        Err(Failure::new("liveness", format!("{former} is not replaced; {}", self.describe())))
+    }
+
+    /// One forced pod begins alone, and the others join it. If all are forced, they must bootstrap one cluster together.
+    pub(super) async fn force_restored(&mut self) -> Result<(), Failure> {
+        let saved = self.save_backup().await?;
+        self.lose_volumes(&saved);
+        let mut forced = self.shuffled();
+        if self.random.chance(500) {
+            forced.truncate(1);
+        }
+        for pod in forced {
+            self.pods.configure(pod, |it| it.restores_first = true);
+            self.pods.configure(pod, |it| it.is_forced = true);
+        }
+        self.start_all();
+        self.settle().await?;
+        (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.is_forced = false));
+        self.stop_all();
+        self.start_all();
+        Ok(())
+    }
+}
