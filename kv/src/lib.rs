@@ -30,6 +30,7 @@ mod intervals;
 mod migration;
 pub mod recovery;
 mod renewal;
+mod repair;
 pub mod server;
 pub mod state_machine;
 #[doc(hidden)]

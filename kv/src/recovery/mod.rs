@@ -16,7 +16,6 @@ mod new_state;
 mod rebuild;
 pub(crate) mod scratch;
 mod store_dir;
-pub(crate) mod values;
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -43,9 +42,9 @@ pub type Progress<'a> = &'a mut dyn FnMut(fmt::Arguments<'_>);
 /// The data directory of a member that does not run.
 #[derive(Clone)]
 pub struct DataDir {
-    disk: SharedDisk,
-    path: PathBuf,
-    kv: KvOptions,
+    pub(crate) disk: SharedDisk,
+    pub(crate) path: PathBuf,
+    pub(crate) kv: KvOptions,
     temporary: Option<PathBuf>,
     on_panic: fn(&str),
 }

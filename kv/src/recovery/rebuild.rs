@@ -10,7 +10,7 @@ use raft::snapshot::open_despite_damaged_links;
 use raft::state_machine::{StateMachine, StateMachineError};
 
 use super::scratch::{self, Scratch};
-use super::{DataDir, Point, Progress, RecoveryError, values};
+use super::{DataDir, Point, Progress, RecoveryError};
 use crate::backup::DamagedVersion;
 use crate::follow::FollowState;
 use crate::state_machine::{KvReader, KvStateMachine};
@@ -81,7 +81,9 @@ impl TemporaryState {
     /// The keys whose newest value is lost. The history is dropped anyway.
     pub(super) fn lost(&self) -> Result<Vec<DamagedVersion>, StoreError> {
         let (versions, _) = self.reader.versions();
-        let lost = values::lacking(&self.reader, self.reader.revision())?.into_iter().map(|value| value.row);
+        let lost = crate::repair::survivors::lacking(&self.reader, self.reader.revision())?
+            .into_iter()
+            .map(|value| value.row);
         let current =
             lost.filter(|row| versions.index.get(&row.key, self.reader.revision()) == Some(row.stamp));
         Ok(current

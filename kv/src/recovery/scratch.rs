@@ -151,7 +151,7 @@ impl Drop for TemporaryEngine {
 }
 
 /// Passes the versions in the store of `dir` to `read`. All rows are verified before. The values are read where they are.
-pub(super) fn read_store<T>(
+pub(crate) fn read_store<T>(
     dir: &DataDir,
     progress: Progress<'_>,
     read: impl FnOnce(&Versions, Progress<'_>) -> Result<T, StoreError>,

@@ -12,7 +12,7 @@ use raft::state_machine::{Applied, StateMachine};
 
 use super::new_state::NewState;
 use super::rebuild::TemporaryState;
-use super::{DataDir, Progress, RecoveryError, scratch, values};
+use super::{DataDir, Progress, RecoveryError, scratch};
 use crate::backup::space::expect_space;
 use crate::command::{Caller, CommandBody, Operation};
 use crate::state_machine::compressed;
@@ -74,7 +74,7 @@ impl Recoverable for StoreDir {
         base: &Base,
         progress: Progress<'_>,
     ) -> Result<Option<OnSledPanic>, RecoveryError> {
-        let damaged = values::repair(&state.reader, survivors, owner, progress)?;
+        let damaged = crate::repair::survivors::repair(&state.reader, survivors, owner, progress)?;
         let Some(owner) = survivors.get_mut(owner) else { return Ok(None) };
         if damaged > 0 {
             owner.note(format!("{} has damaged values: {damaged}", owner.dir.path().display()));

@@ -19,7 +19,7 @@
 mod forward;
 mod front_end;
 mod healing;
-mod local;
+pub(crate) mod local;
 mod lookout;
 pub mod memory;
 mod native;

@@ -26,7 +26,7 @@ use crate::watch::WatchHub;
 use crate::wire::Contact;
 
 use super::service::upgrade;
-use super::tasks::{rights_gate, time_marks, value_repair};
+use super::tasks::{rights_gate, time_marks};
 use super::{Api, ENCODING_BYTES, Server, ServerOptions, UpgradeError};
 
 /// How many streams of other members may wait to be served.
@@ -151,7 +151,7 @@ impl Node {
         }
         let answers = upgrade::answer_calls(Arc::downgrade(&server.service), calls, other_requests);
         let local = Arc::downgrade(&server.service.local);
-        let repairs = value_repair::run(local, reader.value_files().0, scrub_bytes_per_second);
+        let repairs = crate::repair::task::run(local, reader.value_files().0, scrub_bytes_per_second);
         raft::internal::spawn(async {
             // Both end with the node, which closes the calls.
             tokio::select! {

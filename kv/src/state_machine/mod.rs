@@ -26,7 +26,7 @@
 //! | `checkpoint` | making the state durable |
 //! | `cleanup`, `value_cleanup` | removing compacted history |
 //! | `index_upkeep` | saving the index for the next start, and verifying the blocks that a start has skipped |
-//! | `repair`, `salvage` | replacing damaged values by their copies |
+//! | `repair` | which values are damaged; `crate::repair` finds their copies |
 //! | `deciding`, `copies` | the stored values without which an operation cannot be applied |
 //! | `compressed` | commands whose large values are compressed |
 //! | `snapshot` | writing a snapshot, and the format of the state in it |
@@ -65,7 +65,6 @@ mod range;
 mod reader;
 pub(crate) mod reading;
 pub(crate) mod repair;
-pub(crate) mod salvage;
 mod sequel;
 mod sessions;
 pub(crate) mod snapshot;

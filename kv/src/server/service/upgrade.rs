@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{Service, follow, survey};
+use crate::repair;
 use crate::server::local::{Attached, run_on};
-use crate::server::tasks::value_requests;
 use crate::version::{ClusterVersion, encode_raise};
 use crate::wire::{Contact, ServerReason};
 
@@ -267,9 +267,9 @@ pub(crate) async fn answer_calls(
             raft::internal::spawn(follow::answer(service.clone(), request));
             continue;
         }
-        if request.request.starts_with(value_requests::MAGIC) {
+        if request.request.starts_with(repair::requests::MAGIC) {
             let Some(service) = service.upgrade() else { return };
-            raft::internal::spawn(value_requests::answer(Arc::clone(&service.local), request));
+            raft::internal::spawn(repair::requests::answer(Arc::clone(&service.local), request));
             continue;
         }
         let Some(call) = request.request.strip_prefix(MAGIC).map(postcard::from_bytes::<Call>) else {

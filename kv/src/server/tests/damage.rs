@@ -9,8 +9,8 @@ use raft::core::{LogId, SplitMix64};
 use super::*;
 use crate::backup::{self, State, Version};
 use crate::command::{KeyValue, OrderBy, Txn, TxnOperation, Update};
+use crate::repair::salvage;
 use crate::state_machine::repair::WantedValue;
-use crate::state_machine::salvage;
 use crate::watch::WatchRequest;
 use testkit::faulty_disk::FaultyDisk;
 

@@ -9,7 +9,8 @@ use crate::command::{
     Caller, Command, CommandBody, Compare, CompareTarget, DeleteRange, KeyRange, Operation, Put, Range,
     Relation, Response, SessionId, SessionStamp, Txn, TxnOperation, Update,
 };
-use crate::state_machine::{KvOptions, KvStateMachine, RESULT_DAMAGED, salvage};
+use crate::repair::salvage;
+use crate::state_machine::{KvOptions, KvStateMachine, RESULT_DAMAGED};
 use crate::store::row::value_checksum;
 use crate::store::{MemoryDisk, StoreKind};
 use crate::version::{ClusterVersion, encode_raise};

@@ -4,8 +4,8 @@ use raft::disk::{Disk, SharedDisk};
 use raft::snapshot::{self, restore_dir};
 
 use super::*;
-use crate::recovery::values::from_snapshots;
 use crate::recovery::{self, DataDir, Recovery, RecoveryError};
+use crate::repair::snapshots::from_snapshots;
 use crate::store::row::Position;
 use crate::store::values::record;
 

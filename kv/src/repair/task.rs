@@ -13,12 +13,14 @@ use raft::clock::{self, Monotonic};
 use raft::core::{Index, NodeId};
 use tokio::sync::Notify;
 
-use super::value_requests::BATCH_VALUES_MAX;
-use super::value_search::{Places, UNREADABLE_PATIENCE, point_of};
-use super::{scrub, snapshot_scrub, value_requests};
+use super::own_disk::{OwnDisk, UNREADABLE_PATIENCE};
+use super::places::Place;
+use super::requests::BATCH_VALUES_MAX;
+use super::salvage::point_of;
+use super::{requests, scrub, snapshot_scrub};
 use crate::server::local::{Attached, Local, run_on};
+use crate::state_machine::KvReader;
 use crate::state_machine::repair::{Holding, WantedValue, wanted_values};
-use crate::state_machine::{KvReader, salvage};
 use crate::store::StoreError;
 use crate::store::row::Position;
 use crate::store::values::{Repair, Search, ValueDir, ValueFile};
@@ -175,14 +177,17 @@ impl Repairs<'_> {
             return Ok(());
         }
         raft::internal::task_step("repair/damage-examined").await;
-        let places = Places::of(local, node).await?;
+        let disk = OwnDisk::of(local, node).await?;
         let from_files = move |reader: &KvReader| {
             let dir = reader.value_files().0;
             // A lost store can have a value for which a snapshot has brought a hole.
             let is_due =
                 |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
-            let mut left = search(batch, is_due, |wanted| places.search_files(wanted));
-            salvage::from_remains(&mut left, &dir.disk, dir.store_dir());
+            let is_value_file = |place: Place| !place.is_slow() && place != Place::Remains;
+            let mut left =
+                search(batch, is_due, |wanted| disk.search(is_value_file, wanted, point_of(reader)));
+            // A read that has failed may work again at any time, so this search is repeated for all values.
+            disk.search(|place| place == Place::Remains, &mut left, point_of(reader));
             Ok(left)
         };
         let mut left = read(local, node, from_files).await?;
@@ -196,7 +201,7 @@ impl Repairs<'_> {
         if left.is_empty() {
             return Ok(());
         }
-        let places = Places::of(local, node).await?;
+        let disk = OwnDisk::of(local, node).await?;
         let now = local.clock.now();
         let from_history = move |reader: &KvReader| {
             let is_due = |value: &WantedValue| {
@@ -204,7 +209,8 @@ impl Repairs<'_> {
                     .search
                     .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
             };
-            let mut left = search(left, is_due, |wanted| places.search_history(wanted, point_of(reader)));
+            let mut left =
+                search(left, is_due, |wanted| disk.search(Place::is_slow, wanted, point_of(reader)));
             // A bad sector in a snapshot lasts until the next one, which cannot be written before the search ends.
             let overdue = left
                 .iter_mut()
@@ -248,10 +254,10 @@ impl Repairs<'_> {
         let mut rest = due.as_slice();
         while !rest.is_empty() {
             let values;
-            (values, rest) = rest.split_at(value_requests::count_for_request(rest.iter().copied()));
+            (values, rest) = rest.split_at(requests::count_for_request(rest.iter().copied()));
             let waited =
                 values.iter().map(|value| waited(value, local.clock.now())).min().unwrap_or_default();
-            let Some(answers) = value_requests::search(local, node, member, values, waited).await else {
+            let Some(answers) = requests::search(local, node, member, values, waited).await else {
                 break;
             };
             for (value, answer) in values.iter().zip(answers) {
@@ -350,11 +356,10 @@ async fn fetch(
     // A failed batch is repeated value by value. So one value comes first, or a silent member would cost two timeouts.
     let mut count_max = 1;
     while !rest.is_empty() {
-        let count = value_requests::count_for_request(rest.iter().take(count_max));
+        let count = requests::count_for_request(rest.iter().take(count_max));
         count_max = raft::drawn!(BATCH_VALUES_MAX, 2);
         let batch: Vec<WantedValue> = rest.drain(..count).collect();
-        let answers =
-            if is_silent { Vec::new() } else { value_requests::read(local, node, member, &batch).await };
+        let answers = if is_silent { Vec::new() } else { requests::read(local, node, member, &batch).await };
         is_silent = answers.len() < batch.len();
         let mut answers = answers.into_iter();
         for value in batch {

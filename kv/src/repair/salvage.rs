@@ -12,11 +12,21 @@ use bytes::Bytes;
 use raft::core::{Entry, Index, Payload};
 use raft::disk::{Disk, File, OpenMode, SharedDisk};
 
-use super::compressed::command_of;
-use super::repair::WantedValue;
 use crate::command::{Command, CommandBody, Operation, Put, Revision, Txn, TxnOperation, Update};
 use crate::follow::{Changes, Step};
+use crate::state_machine::KvReader;
+use crate::state_machine::compressed::command_of;
+use crate::state_machine::repair::WantedValue;
 use crate::store::values::{self, FileList, Place, Remains, Table, TableCopies};
+
+/// An entry, and the revision after it. That is 0 if an entry may have several revisions.
+pub(super) type Point = (Index, Revision);
+
+/// The point of a member's state. In this order, the entry is not earlier than the revision.
+pub(super) fn point_of(reader: &KvReader) -> Point {
+    let revision = if reader.has_single_steps() { reader.revision() } else { 0 };
+    (reader.applied().index, revision)
+}
 
 /// Tries each file in `folders` that may have had the same content as the value's own, which is one of `files`. One has the value if
 /// the store has lost only its name of the file, if a snapshot's link is a copy, or if a read that failed works now.

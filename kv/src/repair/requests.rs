@@ -19,7 +19,8 @@ use raft::core::NodeId;
 use raft::transport::PeerRequest;
 use serde::{Deserialize, Serialize};
 
-use super::value_search::{Places, Point, UNREADABLE_PATIENCE, point_of};
+use super::own_disk::{OwnDisk, UNREADABLE_PATIENCE};
+use super::salvage::{Point, point_of};
 use crate::server::local::{Attached, Local, run_on};
 use crate::state_machine::repair::{Holding, WantedValue};
 use crate::store::row::{Position, Row, RowRef};
@@ -196,7 +197,7 @@ async fn answer_search(local: &Local, body: &[u8]) -> Option<Bytes> {
             RowRef::decode(0, &mut rest).filter(|row| row.stamp.position() > Position::default())?.into(),
         );
     }
-    let places = Places::of(local, local.ready().ok()?).await.ok()?;
+    let places = OwnDisk::of(local, local.ready().ok()?).await.ok()?;
     let holdings =
         run_on(&local.slow_worker, move || places.search_unapplied(rows, point, is_overdue)).await.ok()?;
     postcard::to_stdvec(&holdings).ok().map(Bytes::from)

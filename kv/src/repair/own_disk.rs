@@ -7,11 +7,13 @@ use raft::core::{Entry, Index, Reason};
 use raft::node::RaftHandle;
 use raft::wal::WalError;
 
-use crate::command::{Response, Revision};
-use crate::recovery::values::from_snapshots;
+use super::places::{Folders, Place, SlowPlaces};
+use super::salvage::{self, Point};
+use super::snapshots::from_snapshots;
+use crate::command::Response;
 use crate::server::local::{Attached, Local};
+use crate::state_machine::KvReader;
 use crate::state_machine::repair::{Holding, WantedValue};
-use crate::state_machine::{KvReader, salvage};
 use crate::store::row::Row;
 use crate::wire::ServerReason;
 
@@ -20,17 +22,8 @@ const LOG_BYTES: u64 = 1 << 20;
 /// After this time, a file that cannot be read is kept aside, so that the member can write snapshots again.
 pub(super) const UNREADABLE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// An entry, and the revision after it. That is 0 if an entry may have several revisions.
-pub(super) type Point = (Index, Revision);
-
-/// The point of a member's state. In this order, the entry is not earlier than the revision.
-pub(super) fn point_of(reader: &KvReader) -> Point {
-    let revision = Some(reader.revision()).filter(|_| reader.has_single_steps()).unwrap_or(0);
-    (reader.applied().index, revision)
-}
-
-/// Where a member may have copies.
-pub(super) struct Places {
+/// The data directory of this member, while it runs.
+pub(super) struct OwnDisk {
     reader: KvReader,
     raft: RaftHandle<Response>,
     snapshots: PathBuf,
@@ -38,7 +31,7 @@ pub(super) struct Places {
     log: (Index, Index),
 }
 
-impl Places {
+impl OwnDisk {
     pub(super) async fn of(local: &Local, node: &Attached) -> Result<Self, ServerReason> {
         let status = node.raft.status().await.ok_or(Reason::Stopped)?.core;
         Ok(Self {
@@ -49,18 +42,12 @@ impl Places {
         })
     }
 
-    /// Searches the value files of all stores and snapshots.
-    pub(super) fn search_files(&self, wanted: &mut Vec<WantedValue>) {
+    /// Searches the places that `is_due` accepts. The values were written up to `point`.
+    pub(super) fn search(&self, is_due: fn(Place) -> bool, wanted: &mut Vec<WantedValue>, point: Point) {
         let (dir, files) = self.reader.value_files();
-        let folders = [dir.path.clone(), raft::snapshot::links_dir(&self.snapshots)];
-        salvage::from_files(wanted, &*dir.disk, &files, &folders);
-        salvage::from_tables(wanted, &dir.disk, dir.store_dir(), &folders[1]);
-    }
-
-    /// Searches the log and the snapshots. The values were written up to `point`.
-    pub(super) fn search_history(&self, wanted: &mut Vec<WantedValue>, point: Point) {
-        salvage::from_log(wanted, point, self.log());
-        from_snapshots(wanted, &self.reader.value_files().0.disk, &self.snapshots);
+        let folders =
+            Folders { disk: &dir.disk, store: dir.store_dir(), snapshots: &self.snapshots, files: &files };
+        folders.search(is_due, &mut UpTo { disk: self, point }, wanted);
     }
 
     /// Searches for values of another member that this one has not applied, or has lost with its store. With `is_overdue`, a place
@@ -72,17 +59,11 @@ impl Places {
         let asked = files.iter().zip(&rows).filter(|(_, row)| is_unapplied(row));
         let mut wanted =
             asked.map(|(file, row)| WantedValue::new(file.clone(), 0, row.clone(), None)).collect();
-        if !raft::mutant!("lost-store-silent") {
-            salvage::from_tables(
-                &mut wanted,
-                &dir.disk,
-                dir.store_dir(),
-                &raft::snapshot::links_dir(&self.snapshots),
-            );
-        }
-
-        salvage::from_remains(&mut wanted, &dir.disk, dir.store_dir());
-        self.search_history(&mut wanted, point);
+        // This member has no file of its own for such a value.
+        let is_due = |place| {
+            place != Place::OwnFile && !(place == Place::OtherFiles && raft::mutant!("lost-store-silent"))
+        };
+        self.search(is_due, &mut wanted, point);
         let holding = |(file, row): (_, &Row)| {
             let left = wanted.iter().find(|value| value.position() == row.stamp.position());
             let has_none = left.is_some_and(|value| !value.may_be_here || is_overdue);
@@ -125,6 +106,22 @@ impl Places {
             }
             None
         })
+    }
+}
+
+/// The log and the snapshots of this member, for values that were written up to `point`.
+struct UpTo<'a> {
+    disk: &'a OwnDisk,
+    point: Point,
+}
+
+impl SlowPlaces for UpTo<'_> {
+    fn search_log(&mut self, wanted: &mut Vec<WantedValue>) {
+        salvage::from_log(wanted, self.point, self.disk.log());
+    }
+
+    fn search_snapshots(&mut self, wanted: &mut Vec<WantedValue>) {
+        from_snapshots(wanted, &self.disk.reader.value_files().0.disk, &self.disk.snapshots);
     }
 }
 
