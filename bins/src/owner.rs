@@ -3,16 +3,19 @@
 //! All new files are private. So after `sudo raftkv snapshot restore`, a member that runs as the directory's owner could read none
 //! of them. The command cannot refuse: in a container, the member may run as root too, on a volume of another user.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use raft::datadir::LOST_AND_FOUND;
 use rustix::fs::{Dir, Mode, OFlags, openat};
 use rustix::process::geteuid;
 
 const ROOT: u32 = 0;
+/// File systems round their times.
+const TIME_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// A warning if this process is root, and `dir` belongs to another user or will be created in a directory that does.
 pub(crate) fn warning(dir: &Path) -> Option<String> {
@@ -29,59 +32,76 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
     ))
 }
 
-/// Gives root's files in a data directory to the directory's owner when it is dropped, so also after a failure.
+/// Gives the files that root has written into a data directory to the directory's owner when it is dropped, so also after a failure.
+///
+/// That owner can change the directory meanwhile, and must not get any other file of root in this way. So the directory stays open, no
+/// symbolic link is followed, and a file that is older or has a second name is left alone.
 #[must_use]
-pub(crate) struct ForOwner<'a>(&'a Path);
+pub(crate) struct ForOwner<'a> {
+    path: &'a Path,
+    /// `None` if it did not exist.
+    dir: Option<File>,
+    since: SystemTime,
+}
 
 impl<'a> ForOwner<'a> {
-    /// `dir` must have been found empty or missing, so that only this command's files change hands.
-    pub(crate) fn new(dir: &'a Path) -> Self {
-        if !dir.exists()
-            && let Some(warning) = warning(dir)
+    pub(crate) fn new(path: &'a Path) -> Self {
+        let dir = File::open(path).ok();
+        if dir.is_none()
+            && let Some(warning) = warning(path)
         {
             tracing::warn!("{warning}");
         }
-        Self(dir)
+        Self {
+            path,
+            dir,
+            since: SystemTime::UNIX_EPOCH + jiff::Timestamp::now().as_duration().unsigned_abs()
+                - TIME_TOLERANCE,
+        }
+    }
+
+    fn chown_content(&self, dir: &File, owner: &Metadata) -> io::Result<()> {
+        for entry in Dir::read_from(dir)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if matches!(name.to_str(), Ok("." | ".." | LOST_AND_FOUND)) {
+                continue;
+            }
+            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = File::from(openat(dir, name, flags, Mode::empty())?);
+            let found = file.metadata()?;
+            let is_new = found.created().or_else(|_| found.modified())? >= self.since
+                && (found.is_dir() || found.nlink() == 1);
+            if found.uid() == ROOT && !is_new {
+                return Err(io::Error::other(format!("{name:?} was not written by this command")));
+            }
+            if found.is_dir() {
+                self.chown_content(&file, owner)?;
+            }
+            if found.uid() == ROOT {
+                fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+                file.sync_all()?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl Drop for ForOwner<'_> {
     fn drop(&mut self) {
-        let Ok(dir) = File::open(self.0) else { return };
+        let Some(dir) = &self.dir else { return };
         let Ok(owner) = dir.metadata() else { return };
         let user = owner.uid();
         if geteuid().is_root()
             && user != ROOT
-            && let Err(error) = chown_content(&dir, user, owner.gid())
+            && let Err(error) = self.chown_content(dir, &owner)
         {
-            let dir = self.0.display();
+            let path = self.path.display();
             tracing::warn!(
-                "cannot give the new files to user {user}: {error}; before a member runs as that user: chown -R {user} {dir}"
+                "cannot give the new files to user {user}: {error}; check the owners of the files in {path}"
             );
         }
     }
-}
-
-/// Follows no symbolic link, because the owner could replace an entry by one meanwhile.
-fn chown_content(dir: &File, user: u32, group: u32) -> io::Result<()> {
-    for entry in Dir::read_from(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        if matches!(name.to_str(), Ok("." | ".." | LOST_AND_FOUND)) {
-            continue;
-        }
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = File::from(openat(dir, name, flags, Mode::empty())?);
-        let found = file.metadata()?;
-        if found.is_dir() {
-            chown_content(&file, user, group)?;
-        }
-        if found.uid() == ROOT {
-            fchown(&file, Some(user), Some(group))?;
-            file.sync_all()?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -104,5 +124,11 @@ mod tests {
         assert_eq!(user("folder"), user("."));
         assert_eq!(user("folder/file"), user("."));
         assert_eq!(user(LOST_AND_FOUND), geteuid().as_raw());
+
+        let other = tempfile::NamedTempFile::new().unwrap();
+        let for_owner = ForOwner::new(dir.path());
+        std::fs::hard_link(other.path(), dir.path().join("link")).unwrap();
+        drop(for_owner);
+        assert_eq!(user("link"), geteuid().as_raw());
     }
 }
