@@ -9,13 +9,13 @@ mod halt_marker;
 mod names;
 mod quarantine;
 mod recovery_marker;
+pub mod remove;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::path::Path;
 
-pub use crate::disk::remove;
 use crate::disk::{Disk, OpenMode};
 pub use halt_marker::HaltMarker;
 pub use names::*;

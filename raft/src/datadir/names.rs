@@ -139,10 +139,10 @@ names! {
     FORCED_STAGED = "FORCED.tmp", "{}", "supervisor", Temporary;
 
     /// After a split brain, keeps the member stopped until a person has chosen a side.
-    CONFLICT = "CONFLICT", "{}", "node", Record;
+    CONFLICT = "CONFLICT", "{}", "supervisor", Record;
     /// The next `CONFLICT`.
-    CONFLICT_STAGED = "CONFLICT.tmp", "{}", "node", Temporary;
-    /// The quarantined files of a removed member. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
+    CONFLICT_STAGED = "CONFLICT.tmp", "{}", "supervisor", Temporary;
+    /// The quarantined files of a removed member. They may be deleted once its successor votes. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
     QUARANTINE_PREFIX = "removed-", "{}ID/", "supervisor", Data;
     /// Quarantined files, until all of them are moved.
     QUARANTINE_BEGUN = "removed.new", "{}/", "supervisor", Data;

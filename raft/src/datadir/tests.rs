@@ -25,8 +25,10 @@ fn all_data_of_a_member_is_quarantined_with_it() {
         .iter()
         .filter(is_at_top)
         .filter(|entry| matches!(entry.content, Content::Data | Content::Record));
-    // A start finishes an upgrade or a quarantine before it looks at the member.
-    let kept = kept.filter(|entry| !["upgrade", "self-healing"].contains(&entry.owner));
+    // These are the files of an upgrade, and the quarantine itself.
+    let kept = kept.filter(|entry| {
+        entry.owner != "upgrade" && ![QUARANTINE_PREFIX, QUARANTINE_BEGUN].contains(&entry.name)
+    });
     let staying = Vec::from_iter(kept.map(|entry| entry.name).filter(|name| !QUARANTINED.contains(name)));
     assert_eq!(
         staying,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 mod bad_sectors;
 pub(crate) mod real;
-pub mod remove;
+pub use crate::datadir::remove;
 #[doc(hidden)]
 pub mod written;
 

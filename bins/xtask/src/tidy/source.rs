@@ -152,14 +152,18 @@ pub(super) fn dependencies_follow_layers(name: &str, text: &str) -> Vec<String> 
     violations
 }
 
-/// Only `raft::disk::remove` removes files of a data directory, so that each caller says what replaces them.
+/// Only `raft::datadir::remove` removes files of a data directory, so that each caller says what replaces them.
 pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String> {
     const CALLS: [&str; 5] =
         ["remove_file", "remove_large_file", "remove_dir", "remove_dir_all", "remove_tree"];
     const PRODUCT: [&str; 4] = ["raft/src/", "kv/src/", "kv/etcd/src/", "bins/src/"];
     // The disk itself, and code that never sees a data directory.
-    const EXEMPT: [&str; 3] =
-        ["raft/src/disk/", "bins/src/net/unix.rs", "bins/src/commands/snapshot/part.rs"];
+    const EXEMPT: [&str; 4] = [
+        "raft/src/disk/",
+        "raft/src/datadir/remove.rs",
+        "bins/src/net/unix.rs",
+        "bins/src/commands/snapshot/part.rs",
+    ];
     let is_below = |places: &[&str]| places.iter().any(|place| name.starts_with(place));
     if !is_below(&PRODUCT) || is_below(&EXEMPT) || is_test_code(name) {
         return Vec::new();
@@ -170,7 +174,7 @@ pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String>
         let mut words = code.split(|c: char| !(c.is_alphanumeric() || c == '_'));
         if let Some(call) = words.find(|word| CALLS.contains(word) && !code.contains(&format!("fn {word}(")))
         {
-            violations.push(format!("{name}:{}: `{call}`; use raft::disk::remove", number + 1));
+            violations.push(format!("{name}:{}: `{call}`; use raft::datadir::remove", number + 1));
         }
     }
     violations

@@ -83,7 +83,7 @@ fn removals_outside_their_module() {
     let found = |name, text| removals_name_a_replacement(name, text).len();
     assert_eq!(found("kv/src/store/a.rs", "disk.remove_file(&p)?;\npaths.map(std::fs::remove_dir_all);"), 2);
     assert_eq!(found("kv/src/store/a.rs", "remove::file(disk, &p, by)?; // not remove_file"), 0);
-    assert_eq!(found("raft/src/disk/remove.rs", "disk.remove_file(path)"), 0);
+    assert_eq!(found("raft/src/datadir/remove.rs", "disk.remove_file(path)"), 0);
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::{Disk, OpenMode};
+use crate::disk::{Disk, OpenMode, remove_tree};
 
 /// What has the data of a file that is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub fn content(disk: &dyn Disk, path: &Path, by: Replacement) -> io::Result<()> 
 /// # Errors
 /// As the operating system reports them.
 pub fn tree(disk: &dyn Disk, path: &Path, by: Replacement) -> io::Result<()> {
-    if disk.exists(path)? { logged(path, by, super::remove_tree(disk, path)) } else { Ok(()) }
+    if disk.exists(path)? { logged(path, by, remove_tree(disk, path)) } else { Ok(()) }
 }
 
 /// Removes a directory if it is empty.
