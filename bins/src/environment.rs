@@ -17,6 +17,8 @@ fn counts_as_unset(name: &str, value: &str) -> bool {
     let is_setting = match name {
         // A user can have the empty password.
         "RAFTKV_PASSWORD" => false,
+        // A delete that was meant for another cluster must not reach the default one.
+        "RAFTKV_ENDPOINTS" => false,
         "RUST_LOG" | "TMPDIR" => true,
         _ => name.starts_with("RAFTKV_"),
     };
@@ -33,7 +35,9 @@ mod tests {
         {
             assert!(counts_as_unset(name, value), "{name}");
         }
-        for (name, value) in [("RAFTKV_SOURCE", "a,"), ("RAFTKV_PASSWORD", ""), ("PATH", "")] {
+        for (name, value) in
+            [("RAFTKV_SOURCE", "a,"), ("RAFTKV_PASSWORD", ""), ("RAFTKV_ENDPOINTS", ""), ("PATH", "")]
+        {
             assert!(!counts_as_unset(name, value), "{name}");
         }
     }

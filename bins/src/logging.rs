@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ pub(crate) fn log(format: LogFormat, default: &str) {
 
 /// Appends all later lines to this file too.
 pub(crate) fn append_to(path: &str) -> io::Result<()> {
-    let file = File::options().create(true).append(true).open(path)?;
+    // A pipe that nobody reads must not hold up the start, or stderr.
+    let file = File::options().create(true).append(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     FILES.lock().unwrap_or_else(PoisonError::into_inner).push(file);
     Ok(())
 }

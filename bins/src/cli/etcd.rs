@@ -257,7 +257,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 impl EtcdArgs {
     /// Opens the files of `--log-outputs`, and logs which flags have no effect.
-    pub(crate) fn log_flags_without_effect(&self, tls: &Tls) {
+    pub(crate) fn open_logs_and_warn(&self, tls: &Tls) {
         self.log.open_files();
         if let Some(path) = &self.config_file {
             tracing::info!("{} is used, so all flags and variables of etcd are ignored", path.display());

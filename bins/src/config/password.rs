@@ -6,7 +6,15 @@ use super::{ConfigError, read_text};
 
 /// Blank lines around the password are no part of it. Spaces on its own line are.
 pub(crate) fn read_password(path: &Path) -> Result<String, ConfigError> {
-    let password = without_blank_lines(&read_text(path)?);
+    let text = read_text(path)?;
+    let whole = text.trim_end_matches('\n');
+    let password = if whole.contains('\n') { without_blank_lines(whole) } else { whole.to_owned() };
+    if password != whole {
+        tracing::warn!(
+            "the blank lines in {} are ignored; a password that release 0.3.0 has set from this file still contains them",
+            path.display()
+        );
+    }
     if password.contains('\n') {
         tracing::warn!("{} has several lines, so the password contains a line break", path.display());
     } else if password.trim() != password {

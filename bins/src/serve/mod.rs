@@ -295,7 +295,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
-    args.etcd.log_flags_without_effect(&config.tls);
+    args.etcd.open_logs_and_warn(&config.tls);
     if let Some(warning) = crate::owner::warning(&config.data_dir) {
         tracing::warn!("{warning}");
     }

@@ -64,6 +64,11 @@ pub(super) fn note_panic(dir: &DataDir) -> Result<OnSledPanic, RecoveryError> {
     let dir = dir.clone();
     Ok(OnSledPanic::fixed(move |why| {
         let _ = remove(&dir);
+        if crate::store::panics::is_lack_of_memory(why) {
+            return (dir.on_panic)(&format!(
+                "there is too little memory: {why}; raise the limit, and run this again"
+            ));
+        }
         // sled also panics if a sync of the copy fails, which says nothing about the store.
         if why.contains("Os {") {
             return (dir.on_panic)(&format!(

@@ -31,7 +31,7 @@ impl OnSledPanic {
                 if panic
                     .location()
                     .is_some_and(|at| at.file().contains("sled") && !at.file().ends_with("sled.rs"))
-                    && !is_lack_of_memory(message)
+                    && (IS_FIXED.get() || !is_lack_of_memory(message))
                     && let Ok(Some(handler)) = HANDLER.try_with(Cell::take)
                 {
                     handler(message);
@@ -42,7 +42,7 @@ impl OnSledPanic {
         Self { earlier: is_active.then(|| HANDLER.replace(Some(Box::new(handler)))).flatten(), is_active }
     }
 
-    /// The same, but later handlers do not take its place.
+    /// The same, but later handlers do not take its place. It is also called for a [lack of memory](is_lack_of_memory).
     pub(crate) fn fixed(handler: impl FnOnce(&str) + 'static) -> Self {
         let guard = Self::new(handler);
         IS_FIXED.set(true);
@@ -50,8 +50,8 @@ impl OnSledPanic {
     }
 }
 
-/// sled also panics if it gets no buffer or no thread. That says nothing about its files.
-fn is_lack_of_memory(message: &str) -> bool {
+/// sled also panics if it gets no buffer or no thread (`WouldBlock`). That says nothing about its files.
+pub(crate) fn is_lack_of_memory(message: &str) -> bool {
     ["failed to allocate", "kind: OutOfMemory", "kind: WouldBlock"].iter().any(|text| message.contains(text))
 }
 
