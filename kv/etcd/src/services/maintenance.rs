@@ -101,7 +101,10 @@ impl maintenance_server::Maintenance for Maintenance {
             (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => {
                 let members = alarmed(&self.0).await?;
                 // `etcdctl endpoint health` ends with this call, and runbooks then replace the next disk. etcd's learners refuse it too.
-                if let Some(why) = kv::internal::healing_obstacle(&self.0) {
+                // An alarm fails that command anyway, and must stay visible so that it can be cleared.
+                if members.is_empty()
+                    && let Some(why) = kv::internal::healing_obstacle(&self.0)
+                {
                     return Err(Status::unavailable(format!("not ready: {why}")));
                 }
                 members
