@@ -95,15 +95,15 @@ impl Situation<'_> {
 
     /// A wrong list must not cost a member its place while it merely restarts. A list is doubtful in two cases:
     ///
-    /// - It names no member that answers, not even the leader. It may be that of another cluster.
+    /// - It has the address of no member that answers, not even of the leader. It may be that of another cluster.
     /// - It has this member's address under another name, which may be misspelt. That ends when a new member has caught up there.
     fn may_be_unlisted_by_mistake(&self, id: NodeId) -> bool {
         let Some(Member { address, .. }) = self.configuration.nodes.get(&id) else { return false };
         let answering = || self.caught_up.iter().filter_map(|id| self.configuration.nodes.get(id));
-        let names_nobody = !answering().any(|member| self.list.contains_key(&self.name_of(member)));
-        let is_address_listed = self.list.values().any(|listed| overlap(listed, address));
+        let is_listed = |address| self.list.values().any(|listed| overlap(listed, address));
+        let is_foreign = !answering().any(|member| is_listed(&member.address));
         let is_address_taken = answering().any(|member| overlap(&member.address, address));
-        (names_nobody || (is_address_listed && !is_address_taken)) && !crate::mutant!("heal-trusts-spelling")
+        (is_foreign || (is_listed(address) && !is_address_taken)) && !crate::mutant!("heal-trusts-spelling")
     }
 
     /// The silent members that stay because they have no name. The operator has added them by their ids, and no list can speak of them.
@@ -146,10 +146,15 @@ impl Situation<'_> {
         }
         let (voters, learners): (Vec<NodeId>, Vec<NodeId>) =
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
-        let joining =
+        // The successor of a voter gets its vote from `removals`, in one step with the removal.
+        let promotes_itself =
             voters.is_empty() && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
         let context = (self.naming.write)(name);
-        let added = Change::AddLearner { id, member: Member { context, ..Member::at(address) }, joining };
+        let added = Change::AddLearner {
+            id,
+            member: Member { context, ..Member::at(address) },
+            joining: promotes_itself,
+        };
         learners.into_iter().map(Change::Remove).chain([added]).collect()
     }
 }
