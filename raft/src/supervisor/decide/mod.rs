@@ -157,6 +157,37 @@ mod tests {
     }
 
     #[test]
+    fn a_halted_member_remembers_the_silent_nodes_of_the_other_side() {
+        let both = vec!["b".to_owned(), "c".to_owned()];
+        let own =
+            MemberState { cluster: 7, has_run: true, hold: Some(both.clone()), ..MemberState::default() };
+        let recovered = ProbedPeer::new(String::new(), NodeId(2), Some(successor(7, 1)));
+        assert!(matches!(step(own, &[recovered]), Step::Stop(conflict) if conflict.addresses == both));
+    }
+
+    #[test]
+    fn without_self_healing_a_removed_member_ends_and_moves_no_file() {
+        let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+        let peer = ProbedPeer { says_removed: true, ..ProbedPeer::new("b".to_owned(), NodeId(2), Some(7)) };
+        for (phase, expected) in [
+            (Phase::Starting, Step::Serve),
+            (Phase::Running { has_leader: false }, Step::Leave),
+            (Phase::Left { is_removed: false }, Step::Exit),
+        ] {
+            let own = LocalState::Member(MemberState {
+                cluster: 7,
+                has_run: true,
+                phase,
+                ..MemberState::default()
+            });
+            assert_eq!(
+                LifeCycle::new(options.clone()).step(&View::new(own, list.clone(), vec![peer.clone()])),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn of_two_members_that_have_restored_a_backup_one_forms_a_cluster() {
         let forms = |own: &str, other: &str| {
             let list = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();

@@ -27,11 +27,12 @@ impl LifeCycle {
 }
 
 /// Without self-healing, a member halts by the same rules, but only the operator moves its files. So a member that was removed, or whose
-/// cluster a recovery has replaced, ends. If it is started again, the first member that it reaches tells it so again.
+/// cluster a recovery has replaced, ends.
 fn without_healing(step: Step, own: &MemberState) -> Step {
     match step {
         Step::SetAside | Step::Serve if matches!(own.phase, Phase::Left { .. }) => Step::Exit,
         Step::SetAside if own.halt().is_some() => Step::Stay,
+        // Those who have just answered refuse its connections as *removed*. Its node then stops, and the first arm ends the process.
         Step::SetAside => Step::Serve,
         step => step,
     }
@@ -54,10 +55,17 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
     if (is_removed(own, view) && is_listed) || has_recovery_kept_all(&successors) {
         return Step::SetAside;
     }
-    if let Some(conflict) = writes_that_a_recovery_lacks(own, &successors) {
+    let opponents = remaining_opponents(own, view);
+    if let Some(mut conflict) = writes_that_a_recovery_lacks(own, &successors) {
+        // The new marker replaces the old one, and must not forget those who are silent now.
+        for address in opponents {
+            if !conflict.addresses.contains(address) && !mutant!("halt-forgets-silent") {
+                conflict.addresses.push(address.clone());
+            }
+        }
         return Step::Stop(conflict);
     }
-    if is_still_halted(own, view) {
+    if !opponents.is_empty() && !mutant!("conflict-forgotten") {
         return Step::Stay;
     }
     match split_brain::before_start(own, view, options) {
@@ -79,7 +87,7 @@ fn has_diverged(view: &View) -> bool {
     view.sights.iter().any(|peer| peer.has_other_history)
 }
 
-/// The nodes whose cluster was recovered from that of this member.
+/// The nodes whose cluster was recovered from that of this member, directly or in several steps.
 fn successors<'a>(own: &MemberState, view: &'a View) -> Vec<&'a ProbedPeer> {
     view.sights.iter().filter(|peer| peer.replaces(own.cluster)).collect()
 }
@@ -101,11 +109,11 @@ fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -
 
 /// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
 /// each node of that side answers that it is empty, or has joined this member's cluster.
-fn is_still_halted(own: &MemberState, view: &View) -> bool {
-    let Some(Halt::Until(other_side)) = own.halt() else { return false };
+fn remaining_opponents<'a>(own: &'a MemberState, view: &View) -> Vec<&'a String> {
+    let Some(Halt::Until(other_side)) = own.halt() else { return Vec::new() };
     let has_given_way = |address: &String| {
         let mut there = view.sights.iter().filter(|peer| peer.address == *address);
         there.any(|peer| peer.is_empty || peer.cluster == Some(own.cluster))
     };
-    !other_side.iter().all(has_given_way) && !mutant!("conflict-forgotten")
+    other_side.iter().filter(|address| !has_given_way(address)).collect()
 }
