@@ -58,6 +58,9 @@ pub(crate) struct EtcdArgs {
     /// The same from a file, separated by commas or lines; with --self-healing, changes of the file apply while the member runs
     #[arg(long, value_name = "FILE", conflicts_with = "initial_cluster")]
     initial_cluster_file: Option<PathBuf>,
+    /// While this file of a restore exists, its members replace those of `initial_cluster_file`. The first start removes it.
+    #[arg(skip)]
+    restored_list: Option<PathBuf>,
     /// `existing` joins a cluster, after `etcdctl member add`
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,

@@ -438,7 +438,10 @@ impl ServeArgs {
     /// Lets a restore into the data directory decide on the members, if etcd's options name them.
     pub(crate) fn after_restore(mut self) -> Result<Self, ConfigError> {
         if let Some(dir) = self.data_dir().filter(|_| self.names_members()) {
-            self.etcd.follow_restore(&dir, self.self_healing == Some(true))?;
+            let in_file =
+                || self.config.is_some() && self.node_config(None, None).is_ok_and(|it| it.self_healing);
+            let heals = self.self_healing.unwrap_or_else(in_file);
+            self.etcd.follow_restore(&dir, heals)?;
             self.data_dir = Some(dir);
         }
         Ok(self)

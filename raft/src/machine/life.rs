@@ -209,10 +209,16 @@ impl Service {
             let path = self.dir.path.clone();
             ended.map_err(|failure| match failure {
                 Failure::Supervisor(error) | Failure::Node(error) => error,
-                Failure::Prepare(
-                    PrepareError::Recovery(source)
-                    | PrepareError::Start(StartError::Identity(IdentityError::Io { source, .. })),
-                ) => StartError::DataDir { path, source }.into(),
+                Failure::Prepare(PrepareError::Recovery(source)) => {
+                    StartError::DataDir { path, source }.into()
+                }
+                // The fault is in the path, not in the identity file below it.
+                Failure::Prepare(PrepareError::Start(StartError::Identity(IdentityError::Io {
+                    source,
+                    ..
+                }))) if source.kind() == io::ErrorKind::NotADirectory => {
+                    StartError::DataDir { path, source }.into()
+                }
                 Failure::Prepare(PrepareError::Start(error)) => error.into(),
                 Failure::Prepare(error) => StartError::Options(error.to_string()).into(),
             })

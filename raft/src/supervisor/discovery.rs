@@ -134,7 +134,9 @@ impl Discovery<'_> {
                     // A recovered member must serve alone, also if the option to restore was left on.
                     let is_recovered =
                         matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
-                    supervisor.voter_target.reset(&view.list, self.restores() && !is_recovered);
+                    supervisor
+                        .voter_target
+                        .reset(&view.list, self.restores() && supervisor.restore.is_some() && !is_recovered);
                     if responder.take().is_some() {
                         clock::sleep(&*supervisor.clock, CLOSE_PAUSE).await;
                     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Supervisor;
-use super::decide::{self, DiskState, ManualStart, Progress};
+use super::decide::{self, DiskState, ManualStart, Stage};
 use super::error::PrepareError;
 use crate::core::{Member, NodeId};
 use crate::formation::Prober;
@@ -32,7 +32,7 @@ pub(super) async fn settle(
     options: &mut NodeOptions,
     environment: &Environment,
 ) -> Result<(), PrepareError> {
-    if disk.progress == Progress::Blank {
+    if disk.stage == Stage::Blank {
         // This comes before any advice that is meant for an empty node.
         supervisor.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
     }

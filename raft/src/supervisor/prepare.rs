@@ -7,7 +7,7 @@ use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::Recoverer;
-use super::{Supervisor, manual_join};
+use super::{Supervisor, manual_join, quarantine};
 use crate::datadir::RecoveryRequest;
 use crate::node::{Environment, NodeOptions};
 
@@ -27,17 +27,24 @@ pub(super) async fn prepare<P: Program>(
         environment,
         options.core.seed,
     );
+    if intent.recover.is_some() && matches!(intent.members, Members::SelfHealing(_)) {
+        // A recovery from half of the files would lose writes.
+        let dir = Arc::clone(&dir);
+        recoverer.on_worker(move || quarantine::finish(&**dir.shared_disk(), dir.location())).await??;
+    }
     let found = recoverer.inspect().await?;
     let disk = found.state;
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
-        bootstrap = bootstrap_policy(healing, disk, &recoverer).await?;
+        bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    if begins_alone(&intent, disk, options, &recoverer).await? {
-        options.join = false;
-        options.members.retain(|id, _| *id == options.core.id);
-        if bootstrap == Bootstrap::WithAll {
-            bootstrap = Bootstrap::Alone;
+    if intent.recover == Some(RecoveryRequest::Forced)
+        && let Some(is_alone) = forced_backup(disk, options, &recoverer).await?
+    {
+        bootstrap = decide::after_lone_start(bootstrap, is_alone);
+        if is_alone {
+            options.join = false;
+            options.members.retain(|id, _| *id == options.core.id);
         }
     }
     let is_recovered = match &program.recovery() {
@@ -63,7 +70,7 @@ pub(super) async fn prepare<P: Program>(
     Ok(supervisor)
 }
 
-async fn bootstrap_policy(
+async fn judge_flags(
     healing: &SelfHealing,
     disk: DiskState,
     recoverer: &Recoverer,
@@ -87,32 +94,22 @@ async fn bootstrap_policy(
     Ok(policy)
 }
 
-/// Whether a restored backup becomes a cluster of this member alone, although others are listed.
-async fn begins_alone(
-    intent: &Intent,
+/// Whether a forced member with a restored backup begins alone. `None` if it has no such backup.
+async fn forced_backup(
     disk: DiskState,
     options: &NodeOptions,
     recoverer: &Recoverer,
-) -> Result<bool, PrepareError> {
-    let order = match &intent.members {
-        _ if intent.recover == Some(RecoveryRequest::Forced) => "--force-new-cluster",
-        Members::SelfHealing(SelfHealing { bootstrap: BootstrapIntent::RestoredAlone, .. })
-            if disk.has_backup =>
-        {
-            "the restore's --initial-cluster of one"
-        }
-        _ => return Ok(false),
-    };
+) -> Result<Option<bool>, PrepareError> {
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
-        LoneStart::Needless => return Ok(false),
+        LoneStart::Needless => return Ok(None),
         LoneStart::NoData => return Err(PrepareError::ForcedWithoutData { path: options.data_dir.clone() }),
         LoneStart::Decided { is_alone } => is_alone,
         LoneStart::AfterPreflight => recoverer.may_begin_alone().await?,
     };
     if !is_alone {
         tracing::warn!(
-            "{order} is refused, and this member starts as usual: another member has it too, or a cluster works"
+            "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
         );
     }
-    Ok(is_alone)
+    Ok(Some(is_alone))
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, DiskState, Progress, Verdict};
+use super::decide::{self, DiskState, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
 use super::{CLOSE_PAUSE, PANICKED, at};
@@ -118,7 +118,8 @@ impl Recoverer {
                 );
                 next_marker = None;
             }
-            (Verdict::UsedUp, _) => {
+            (Verdict::UsedUp, None) => next_marker = marker,
+            (Verdict::UsedUp, Some(_)) => {
                 tracing::warn!(
                     "{flag} is ignored, because the last start had it too; remove it. To recover again, start once without it, or run \
                      `raftkv recover`"
@@ -248,16 +249,16 @@ fn inspect(dir: &dyn MemberDir) -> Result<Found, PrepareError> {
     let identity = identity::load(&**disk, path).map_err(StartError::from)?;
     let is_recovered =
         dir.finish_recovery().map_err(|error| PrepareError::Recovery(io::Error::other(error)))?;
-    let progress = match &identity {
-        None => Progress::Blank,
-        Some(Identity { log_created: true, .. }) => Progress::HasRun,
-        Some(Identity { cluster: Some(record), .. }) => Progress::Admitted { founders: record.members.len() },
-        Some(_) => Progress::Announced,
+    let stage = match &identity {
+        None => Stage::Blank,
+        Some(Identity { log_created: true, .. }) => Stage::HasRun,
+        Some(Identity { cluster: Some(record), .. }) => Stage::Admitted { founders: record.members.len() },
+        Some(_) => Stage::Announced,
     };
     // The node reports a folder that cannot be read.
     let has_backup = snapshot::files(disk, &restore_dir(path)).is_ok_and(|files| !files.is_empty());
     Ok(Found {
-        state: DiskState { progress, has_backup },
+        state: DiskState { stage, has_backup },
         is_recovered,
         member: identity.filter(|identity| identity.log_created),
         marker: RecoveryMarker::load(&**disk, path).map_err(at(&path.join(datadir::FORCED)))?,

@@ -184,12 +184,16 @@ impl Processes {
                 Ok(it.list.clone())
             })
         });
+        let listed = self.configure(pod, |it| it.list.len());
+        let restorer =
+            (0..listed).find(|pod| self.configure(*pod, |it| it.founding.0 == Bootstrap::Restore)).map(name);
         let restore = Some(self.restorer(pod, disk));
         self.configure(pod, |it| {
             let name = name(it.name);
             let (founding, cluster) = it.founding;
             let bootstrap = match founding {
                 Bootstrap::Restore => BootstrapIntent::Restore { by: name.clone() },
+                Bootstrap::Never if let Some(by) = restorer => BootstrapIntent::Restore { by },
                 Bootstrap::Never => BootstrapIntent::BackupsExist { advice: "there are backups".to_owned() },
                 _ => BootstrapIntent::New,
             };

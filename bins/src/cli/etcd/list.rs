@@ -25,7 +25,8 @@ impl EtcdArgs {
 
     /// The list, separated by commas. In the file, lines separate too, and there can be comments.
     pub(super) fn list_text(&self) -> Result<String, ConfigError> {
-        let Some(path) = &self.initial_cluster_file else {
+        let is_replaced = self.restored_list.as_ref().is_some_and(|path| path.exists());
+        let (Some(path), false) = (&self.initial_cluster_file, is_replaced) else {
             return Ok(self.initial_cluster.clone().unwrap_or_default());
         };
         let text = read_text(path)?;

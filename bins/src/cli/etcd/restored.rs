@@ -88,13 +88,9 @@ impl EtcdArgs {
             }
             return Ok(());
         }
-        let restored = Self { initial_cluster: Some(members.initial_cluster), ..Self::default() };
         self.name = Some(members.name);
-        // A file with the same members stays in use, so that self-healing follows its later changes.
-        if self.listed().ok() != Some(restored.listed()?) {
-            self.initial_cluster = restored.initial_cluster;
-            self.initial_cluster_file = None;
-        }
+        self.initial_cluster = Some(members.initial_cluster);
+        self.restored_list = Some(RestoredMembers::path(data_dir));
         Ok(())
     }
 }

@@ -9,14 +9,14 @@ use crate::mutant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskState {
     /// How far its member has come.
-    pub(crate) progress: Progress,
+    pub(crate) stage: Stage,
     /// Whether a restored or recovered state waits for its first start.
     pub(crate) has_backup: bool,
 }
 
 /// The steps from an empty directory to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum Stage {
     /// It has no identity.
     Blank,
     /// It has an identity, and may have told others that it is empty. So it may be a founder of their cluster without knowing that yet.
@@ -32,7 +32,7 @@ pub(crate) enum Progress {
 
 impl DiskState {
     pub(crate) const fn is_member(self) -> bool {
-        matches!(self.progress, Progress::Admitted { .. } | Progress::HasRun)
+        matches!(self.stage, Stage::Admitted { .. } | Stage::HasRun)
     }
 }
 
@@ -94,7 +94,9 @@ pub(crate) fn bootstrap_policy(
     Ok(match intent {
         BootstrapIntent::Given(policy) => *policy,
         BootstrapIntent::Restore { by } if by == name => Bootstrap::Restore,
-        BootstrapIntent::Restore { .. } => Bootstrap::Never,
+        // The same guards hold as if it had restored by itself: the old cluster may still answer.
+        BootstrapIntent::RestoredAlone if disk.has_backup => Bootstrap::Restore,
+        BootstrapIntent::Restore { .. } | BootstrapIntent::RestoredAlone => Bootstrap::Never,
         // With a restored backup, the operator has already followed the advice.
         BootstrapIntent::BackupsExist { .. } if !disk.has_backup && !mutant!("backups-unguarded") => {
             Bootstrap::Never
@@ -134,9 +136,9 @@ pub(crate) enum LoneStart {
 
 /// `has_others`: the flags list other members, or say that the cluster exists.
 pub(crate) fn lone_start(disk: DiskState, has_others: bool) -> LoneStart {
-    match disk.progress {
-        Progress::HasRun => LoneStart::Needless,
-        Progress::Admitted { founders } if disk.has_backup => LoneStart::Decided { is_alone: founders == 1 },
+    match disk.stage {
+        Stage::HasRun => LoneStart::Needless,
+        Stage::Admitted { founders } if disk.has_backup => LoneStart::Decided { is_alone: founders == 1 },
         _ if disk.has_backup && mutant!("lone-start-unprobed") => LoneStart::Decided { is_alone: true },
         _ if disk.has_backup => LoneStart::AfterPreflight,
         _ if has_others => LoneStart::NoData,
@@ -144,10 +146,20 @@ pub(crate) fn lone_start(disk: DiskState, has_others: bool) -> LoneStart {
     }
 }
 
+/// The policy once a [`LoneStart`] is decided. Members that have refused each other bootstrap together, whatever other flags they have.
+pub(crate) const fn after_lone_start(policy: Bootstrap, is_alone: bool) -> Bootstrap {
+    match policy {
+        _ if !is_alone => Bootstrap::WithAll,
+        Bootstrap::WithAll => Bootstrap::Alone,
+        policy => policy,
+    }
+}
+
 /// How a member begins whom the operator adds by its address, without self-healing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ManualStart {
-    /// It waits until a listed member knows its address, and joins with the id that it has there.
+    /// It waits until a listed member knows its address, and joins with the id that it has there. With a restored backup, its
+    /// node then refuses to start.
     Join,
     /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. Otherwise it bootstraps.
     BootstrapUnlessClusterAnswers,
@@ -157,11 +169,11 @@ pub(crate) enum ManualStart {
 
 /// `joins`: the operator says that the cluster exists.
 pub(crate) fn manual_start(disk: DiskState, joins: bool, has_others: bool) -> ManualStart {
-    match disk.progress {
-        Progress::Admitted { .. } | Progress::HasRun => ManualStart::AsConfigured,
+    match disk.stage {
+        Stage::Admitted { .. } | Stage::HasRun => ManualStart::AsConfigured,
         _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
-        Progress::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
-        Progress::Blank | Progress::Announced => ManualStart::AsConfigured,
+        Stage::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
+        Stage::Blank | Stage::Announced => ManualStart::AsConfigured,
     }
 }
 
@@ -170,16 +182,18 @@ mod tests {
     use super::*;
 
     fn all_disks() -> Vec<DiskState> {
-        use Progress::*;
+        use Stage::*;
         let steps = [Blank, Announced, Admitted { founders: 1 }, Admitted { founders: 3 }, HasRun];
-        steps.map(|progress| [false, true].map(|has_backup| DiskState { progress, has_backup })).concat()
+        steps.map(|stage| [false, true].map(|has_backup| DiskState { stage, has_backup })).concat()
     }
 
     #[test]
     fn no_flags_stop_a_member_with_data_or_bootstrap_an_empty_cluster_beside_backups() {
         let restore = |by: &str| BootstrapIntent::Restore { by: by.to_owned() };
         let guarded = BootstrapIntent::BackupsExist { advice: String::new() };
-        for intent in [BootstrapIntent::New, restore("a"), restore("b"), guarded] {
+        for intent in
+            [BootstrapIntent::New, BootstrapIntent::RestoredAlone, restore("a"), restore("b"), guarded]
+        {
             for disk in all_disks() {
                 for (names, pinned) in [("a", None), ("abc", None), ("a", Some(7)), ("abc", Some(7))] {
                     let list = names.chars().map(|name| (name.to_string(), String::new())).collect();
@@ -188,7 +202,10 @@ mod tests {
                         assert!(!disk.is_member() && (pinned.is_some() || names == "a"), "{case}");
                         continue;
                     };
-                    assert_eq!(policy == Bootstrap::Restore, intent == restore("a"), "{case}");
+                    let restores = intent == restore("a")
+                        || (intent == BootstrapIntent::RestoredAlone && disk.has_backup);
+                    assert_eq!(policy == Bootstrap::Restore, restores, "{case}");
+                    assert_eq!(after_lone_start(policy, false), Bootstrap::WithAll, "{case}");
                     if !disk.has_backup {
                         assert_eq!(policy == Bootstrap::WithAll, intent == BootstrapIntent::New, "{case}");
                     }
@@ -201,11 +218,11 @@ mod tests {
     fn beside_others_a_member_begins_alone_only_with_a_backup_and_after_a_probe() {
         for disk in all_disks() {
             match lone_start(disk, true) {
-                LoneStart::Needless => assert_eq!(disk.progress, Progress::HasRun),
+                LoneStart::Needless => assert_eq!(disk.stage, Stage::HasRun),
                 LoneStart::NoData => assert!(!disk.has_backup),
                 LoneStart::AfterPreflight => assert!(disk.has_backup && !disk.is_member()),
                 LoneStart::Decided { is_alone } => {
-                    assert_eq!(is_alone, disk.progress == Progress::Admitted { founders: 1 });
+                    assert_eq!(is_alone, disk.stage == Stage::Admitted { founders: 1 });
                 }
             }
         }
@@ -216,7 +233,7 @@ mod tests {
         for disk in all_disks() {
             assert_eq!(manual_start(disk, true, true) == ManualStart::Join, !disk.is_member());
             let is_probed = manual_start(disk, false, true) == ManualStart::BootstrapUnlessClusterAnswers;
-            assert_eq!(is_probed, disk.progress == Progress::Blank);
+            assert_eq!(is_probed, disk.stage == Stage::Blank);
         }
     }
 }

@@ -49,7 +49,7 @@ use std::collections::BTreeSet;
 use crate::core::NodeId;
 pub use first_start::{BootstrapIntent, DeadEnd};
 pub(crate) use first_start::{
-    DiskState, LoneStart, ManualStart, Progress, bootstrap_policy, lone_start, manual_start,
+    DiskState, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_start, manual_start,
 };
 pub use members::{Naming, Situation};
 pub(crate) use recovery_request::{REFUSALS_MAX, Verdict, after_refusal, judge_request};
