@@ -4,13 +4,12 @@
 //! disk costs the majority. So:
 //!
 //! 1. **A member is not ready until its cluster has three voters**, or all listed ones if those are fewer. An operator whose other
-//!    machines are gone takes them off the list.
+//!    machines are gone takes them off the list. A recovered cluster stops waiting once nobody has been joining it for
+//!    [`RECOVERED_PATIENCE`], or a load balancer would keep clients from it for good.
 //! 2. **A member that is set to restore takes no writes meanwhile as the only voter.** If it lost its disk, it would restore the backup
 //!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered.
 //!
 //! Any other single voter takes writes. After a recovery its disk is the only copy of all data anyway, and the others may never return.
-//! For the same reason, a recovered cluster is ready once nobody has been joining it for [`RECOVERED_PATIENCE`]. Otherwise a load
-//! balancer would keep clients from it for good.
 //!
 //! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
 //! out of service. So nothing is stored, and nothing is agreed with other members.
@@ -25,6 +24,7 @@ use crate::core::{Configuration, NodeId};
 use crate::mutant;
 use crate::node::{Membership, RaftHandle};
 use crate::supervisor::decide::List;
+use crate::transport::Reach;
 
 /// The fewest voters of which one may fail.
 const REDUNDANT_VOTERS: usize = 3;
@@ -90,6 +90,13 @@ fn wanted_voters(list: &List, configuration: &Configuration) -> usize {
     list.values().filter(|address| !stays_learner(address)).count().min(REDUNDANT_VOTERS)
 }
 
+/// Whether a new member is on its way to a vote. One that has died on that way stays in the configuration, and does not count.
+fn is_joined<R: Send + 'static>(raft: &RaftHandle<R>, configuration: &Configuration) -> bool {
+    raft.peer_states()
+        .iter()
+        .any(|peer| configuration.joining.contains(&peer.id) && peer.reach == Reach::Reached)
+}
+
 impl Supervisor {
     /// Makes the target follow the list, and returns when it is reached.
     pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
@@ -123,7 +130,7 @@ impl Supervisor {
             if votes && membership.committed && voters >= wanted {
                 return self.voter_target.set(0);
             }
-            if !votes || !membership.committed || !membership.configuration.joining.is_empty() {
+            if !votes || !membership.committed || is_joined(raft, &membership.configuration) {
                 last_growth = self.clock.now();
             } else if self.clock.now().since(last_growth) >= RECOVERED_PATIENCE
                 && self.is_cluster_recovered().await
