@@ -8,7 +8,8 @@ use kv::recovery::{DataDir, Plan};
 use kv::server::{Lookout, Node};
 use raft::clock::BoxFuture;
 use raft::identity::ClusterId;
-use raft::node::{NodeOptions, StopReason};
+use raft::node::NodeOptions;
+use raft::supervisor::StopCause;
 use raft::why::Journal;
 use tempfile::TempDir;
 
@@ -106,8 +107,8 @@ impl Host for Process<'_> {
         })
     }
 
-    fn stopping(&self, reason: &StopReason) {
-        if *reason == StopReason::Shutdown {
+    fn stopping(&self, cause: StopCause) {
+        if cause == StopCause::Requested {
             tracing::info!("shutting down");
         }
     }

@@ -1,4 +1,4 @@
-//! Turns the flags into the supervisor's [`Intent`]. What they mean for a data directory is decided there.
+//! Turns the flags into the supervisor's [`Intent`]. That includes what the folder of backups has, and how to restore one.
 
 use std::io;
 use std::sync::Arc;

@@ -19,6 +19,7 @@ pub(super) enum Place {
     Remains,
     /// The entry that has written the value.
     Log,
+    /// In a recovery, the store of another survivor counts as one.
     Snapshots,
 }
 

@@ -1,5 +1,5 @@
-//! The steps of the supervisor that release 0.3.0 offered, for a program that writes its own loop. [`program`](super::program) has the
-//! loop that raftkv runs.
+//! The steps of the supervisor that release 0.3.0 offered, for a program that writes its own loop. raftkv itself calls
+//! [`supervise`](super::program::supervise).
 
 use std::collections::BTreeMap;
 use std::io;

@@ -11,7 +11,7 @@ use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::supervisor::decide::Naming;
 use raft::supervisor::{
     self, Failure, HealingError, Intent, Leader, MemberDir, Members, Preflight, PrepareRecovery,
-    PreparedRecovery, Program, StartFailure, VoterTarget,
+    PreparedRecovery, Program, StartFailure, StopCause, VoterTarget,
 };
 
 use super::node::{Node, NodeError, NodeSetup};
@@ -45,7 +45,7 @@ pub trait Host: Sync {
     fn serve<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Infallible>;
 
     /// The node is about to be shut down.
-    fn stopping(&self, reason: &StopReason);
+    fn stopping(&self, cause: StopCause);
 }
 
 /// See [`supervisor::run`].
@@ -118,8 +118,8 @@ impl Program for Store<'_> {
         }
     }
 
-    async fn shut_down(&self, node: Node, reason: &StopReason) -> Arc<StopReason> {
-        self.host.stopping(reason);
+    async fn shut_down(&self, node: Node, cause: StopCause) -> Arc<StopReason> {
+        self.host.stopping(cause);
         node.shutdown().await
     }
 }

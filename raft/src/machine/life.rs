@@ -29,7 +29,7 @@ use crate::state_machine::StateMachineError;
 use crate::supervisor::decide::{BootstrapIntent, Naming};
 use crate::supervisor::{
     self, Failure, HealingError, Intent, Leader, MemberDir, Members, PrepareError, Program, RestoreBackup,
-    SelfHealing, VoterTarget,
+    SelfHealing, StopCause, VoterTarget,
 };
 
 /// How many requests of other members may wait for this node's task.
@@ -75,7 +75,7 @@ impl Life {
         let (service, intent) = Service::new(known, parts)?;
         let service = Arc::new(service);
         let mut supervised = Arc::clone(&service).supervise(intent);
-        // Until the first member runs, dropping this call ends the start.
+        // Until the first member runs, this call drives the supervisor, so that dropping it ends the start. A task takes over then.
         let ended_early = tokio::select! {
             biased;
             ended = &mut supervised => Some(ended),
@@ -327,7 +327,7 @@ impl Program for Service {
         calls.raft.stopped().await
     }
 
-    async fn shut_down(&self, calls: Arc<Calls>, _: &StopReason) -> Arc<StopReason> {
+    async fn shut_down(&self, calls: Arc<Calls>, _: StopCause) -> Arc<StopReason> {
         calls.raft.shutdown().await
     }
 }

@@ -26,7 +26,7 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Runs after each message, because the next one may be the heartbeat whose answer gets a learner promoted.
     pub(super) fn update_unmeasured(&mut self) {
-        let is_unmeasured = self.options.space.low_bytes > 0 && self.await_measurement();
+        let is_unmeasured = self.options.space.low_bytes > 0 && self.update_backlog();
         if is_unmeasured != self.raft.is_unmeasured() {
             self.raft.set_unmeasured(is_unmeasured);
             self.disk.publish_space(&self.raft);
@@ -34,7 +34,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     /// Returns whether this node waits for a measurement, and asks for that when it is due.
-    fn await_measurement(&mut self) -> bool {
+    fn update_backlog(&mut self) -> bool {
         // A leader's write window already bounds what it has not measured.
         if self.raft.role() == RoleName::Leader {
             return false;

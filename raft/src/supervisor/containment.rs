@@ -84,11 +84,12 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
         return Ok(false);
     }
     if log.last() <= kept {
-        // The kept log is at least as up to date (§3.6.1), as it is for the survivors of the recovery itself.
+        // Ids compare by term, then by index. So the kept log could have had this member's vote, and has all that it has committed
+        // (the election restriction, §3.6.1 of the Raft dissertation).
         return Ok(true);
     }
     // The old members may have elected a leader since, and that writes entries without any client. Up to an entry of the leader
-    // that wrote `kept`, both logs are the same (§3.5).
+    // that wrote `kept`, both logs are the same (Log Matching, §3.5).
     let mut indexes = (log.start().index.0..=kept.index.0).rev().map(Index);
     let Some(shared) = indexes.find(|index| log.term_at(*index) == Some(kept.term)) else { return Ok(false) };
     for entries in log.batches(shared, log.last().index, crate::drawn!(BATCH_BYTES)) {

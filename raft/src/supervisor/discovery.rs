@@ -55,7 +55,7 @@ impl Supervisor {
                     Ok(node) => return Ok(node),
                     Err(error) => Some(error),
                 },
-                () = discovery.outgrows(&role) => None,
+                () = discovery.until_role_changes(&role) => None,
             };
             let pause = match error {
                 None => {
@@ -81,7 +81,7 @@ impl Supervisor {
     fn options_for(&self, role: &Role, mut options: NodeOptions) -> NodeOptions {
         let mut own = options.members.remove(&options.core.id).unwrap_or_default();
         own.address = role.addresses.get(&role.id).cloned().unwrap_or(own.address);
-        if role.kind == Kind::Witness {
+        if role.kind == Kind::SawCluster {
             own.context = Announcement::HasSeenCluster.encode(&own.context);
         }
         let listed = role.addresses.iter().map(|(id, address)| (*id, Member::at(address)));
@@ -142,15 +142,15 @@ impl Discovery<'_> {
                     }
                     return Ok(role);
                 }
-                let is_superseded = self.is_backup_superseded(&view);
-                if is_superseded && let Some(responder) = &responder {
+                let announces_cluster = self.must_announce_cluster(&view);
+                if announces_cluster && let Some(responder) = &responder {
                     responder.set_context(Announcement::HasSeenCluster.encode(&[]));
                 }
                 match step {
                     Step::SetAside => continue,
                     Step::Restore => self.restore().await?,
                     _ if responder.is_some() => self.log(&self.waits_for(&step, &view)),
-                    _ => match self.responder(is_superseded).await {
+                    _ => match self.responder(announces_cluster).await {
                         Err(StartError::Listen { .. }) if listen_failures < LISTEN_FAILURES_MAX => {
                             listen_failures += 1
                         }
@@ -163,7 +163,7 @@ impl Discovery<'_> {
     }
 
     /// Returns when a node that starts needs another role than `role`.
-    fn outgrows<'a>(&'a mut self, role: &'a Role) -> BoxFuture<'a, ()> {
+    fn until_role_changes<'a>(&'a mut self, role: &'a Role) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             loop {
                 clock::sleep(&*self.supervisor.clock, PAUSE).await;
@@ -218,8 +218,8 @@ impl Discovery<'_> {
             Step::Join { cluster } => Some(self.joiner(view, *cluster).await?),
             Step::Wait(_) => {
                 let is_silent = view.sights.iter().all(|it| it.cluster.is_none());
-                let is_witness = is_silent && self.supervisor.life_cycle().has_seen_cluster();
-                let kind = if is_witness { Kind::Witness } else { Kind::Joiner { is_added: false } };
+                let saw_cluster = is_silent && self.supervisor.life_cycle().has_seen_cluster();
+                let kind = if saw_cluster { Kind::SawCluster } else { Kind::Joiner { is_added: false } };
                 Some(Role::without_id(kind, &self.supervisor.name, &view.list))
             }
             _ => None,
@@ -240,15 +240,15 @@ impl Discovery<'_> {
 
     /// Whether this member has restored a backup, but has seen a cluster that may have later writes. Then it bootstraps none, and no other
     /// member must do so either.
-    fn is_backup_superseded(&self, view: &View) -> bool {
+    fn must_announce_cluster(&self, view: &View) -> bool {
         view.own == LocalState::Backup && self.restores() && self.supervisor.life_cycle().has_seen_cluster()
     }
 
-    async fn responder(&self, is_superseded: bool) -> Result<ProbeResponder, StartError> {
+    async fn responder(&self, announces_cluster: bool) -> Result<ProbeResponder, StartError> {
         let Supervisor { prober, name, naming, .. } = self.supervisor;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.supervisor.identity().await?.unwrap_or(new);
-        let context = if is_superseded {
+        let context = if announces_cluster {
             Announcement::HasSeenCluster.encode(&[])
         } else if self.restores() {
             Announcement::BeginsAlone.encode(&[])
@@ -281,7 +281,7 @@ impl Discovery<'_> {
             newest_id = newest_id.max(found.member);
         }
         if role.addresses.is_empty() {
-            return Ok(Role::without_id(Kind::Early, name, &view.list));
+            return Ok(Role::without_id(Kind::AwaitsAnswer, name, &view.list));
         }
         if let Some(member) = newest_id.filter(|id| !role.addresses.contains_key(id)) {
             let incarnation = self.supervisor.identity().await?.map_or(0, |identity| identity.incarnation);
@@ -322,14 +322,14 @@ impl Discovery<'_> {
                  To go on with the backup, stop the others and move their files elsewhere",
                 )
             }
-            _ if self.is_backup_superseded(view) => String::from(
+            _ if self.must_announce_cluster(view) => String::from(
                 "this node has restored a backup, but a cluster has answered or called since it started. If that cluster is gone \
                  for good, restart this node",
             ),
-            _ if let Some(witness) = view.sights.iter().find(|it| it.has_seen_cluster) => format!(
+            _ if let Some(peer) = view.sights.iter().find(|it| it.has_seen_cluster) => format!(
                 "no cluster is formed, and no backup is restored: the member at {} has seen one since it started, which may have \
                  later writes. If that cluster is gone for good, restart that member",
-                witness.address
+                peer.address
             ),
             _ => format!("waiting for the other members before a cluster is formed{silent}"),
         }

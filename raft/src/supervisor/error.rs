@@ -28,7 +28,7 @@ pub enum HealingError {
     OtherCluster {
         /// The data directory.
         path: PathBuf,
-        /// Both clusters, in one line.
+        /// Names the cluster of the data, in one line.
         reason: String,
     },
     /// The backup cannot be restored.

@@ -2,7 +2,7 @@
 //! its files or halt (`docs/adr/0022`). Only raftkv's own crates use this module, and it can change in any release.
 //!
 //! The store, [`machine`](crate::machine) and the simulator all call [`run`]. They pass what the operator has asked for, the [`Intent`],
-//! and a [`Program`] that can start a node. **All rules are in [`decide`], which does no I/O. Begin there.** The other files gather what it
+//! and a [`Program`] that can start a node. **Begin with [`decide`], which makes these decisions without I/O.** The other files gather what it
 //! needs to know, and carry out its steps:
 //!
 //! | file | job |
@@ -68,7 +68,7 @@ pub use error::{Failure, HealingError, ListError, PrepareError, StartFailure};
 pub use growth::{VoterTarget, role_obstacle};
 pub use intent::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 pub use preflight::Preflight;
-pub use program::Program;
+pub use program::{Program, StopCause};
 pub use reconcile::{Leader, next_id};
 pub use recover::{PrepareRecovery, PreparedRecovery, Recoverer};
 pub use run::run;

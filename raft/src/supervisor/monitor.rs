@@ -132,8 +132,8 @@ impl Supervisor {
         list.iter().all(|(name, address)| *name == self.name || reaches(address))
     }
 
-    /// Awaits the node's `shutdown`, and then decides about its files. Returns whether a node is to be started again: as a new member
-    /// if the files are quarantined, and as it was if nobody confirms the removal.
+    /// Awaits the node's `shutdown`, and then decides about its files. Returns whether a node is to be started again. Only a listed,
+    /// self-healing one is: as a new member if its files are quarantined, and as it was if nobody confirms the removal.
     pub(crate) async fn depart<R: Send + 'static>(
         &self,
         departure: Departure,

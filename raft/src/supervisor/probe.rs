@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::announcement::Announcement;
 use super::containment::MemberDir;
 use super::decide::{List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
-use super::{PANICKED, Supervisor};
+use super::{PANICKED, Supervisor, at};
 use crate::address::overlap;
 use crate::blocking::run_on;
 use crate::clock::{self, BoxFuture};
@@ -100,7 +100,8 @@ impl Supervisor {
         }
         if peer.says_removed && own.has_run && !crate::mutant!("removal-uncompared") {
             let fingerprints = self.read(|dir| dir.fingerprints()).await.map_err(|error| {
-                StartError::Options(format!("another member says that this one was removed, but their histories cannot be compared: {error}"))
+                let why = format!("another member says that this one was removed, but their histories cannot be compared: {error}");
+                at(self.dir.location())(io::Error::other(why))
             })?;
             peer.has_other_history = fingerprints.contradicts(&peer.outline);
         }

@@ -10,6 +10,15 @@ use super::reconcile::Leader;
 use super::recover::{PrepareRecovery, PreparedRecovery};
 use crate::node::{NodeOptions, RaftHandle, StopReason};
 
+/// Why the supervisor shuts a node down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopCause {
+    /// The operator has asked for it.
+    Requested,
+    /// It was removed, or must not run beside another cluster.
+    Departure,
+}
+
 /// A replicated program: the key-value store, or a user's type. It decides nothing about its own life.
 pub trait Program: Sync {
     /// A running member.
@@ -55,10 +64,6 @@ pub trait Program: Sync {
     /// Does the program's own work, until the node stops by itself.
     fn serve(&self, node: &Self::Node) -> impl Future<Output = Arc<StopReason>> + Send;
 
-    /// Shuts a node down, for this `reason`. It may have stopped already.
-    fn shut_down(
-        &self,
-        node: Self::Node,
-        reason: &StopReason,
-    ) -> impl Future<Output = Arc<StopReason>> + Send;
+    /// Shuts a node down. It may have stopped already.
+    fn shut_down(&self, node: Self::Node, cause: StopCause) -> impl Future<Output = Arc<StopReason>> + Send;
 }

@@ -1,6 +1,6 @@
 //! Moves the files of a removed member into a folder of its data directory, which may be a mount point.
 //!
-//! The folder has a temporary name until all files are in it. So a start after a crash finishes the move, and never finds a log
+//! The folder has a temporary name until all files are in it. So a self-healing start after a crash finishes the move, and never finds a log
 //! without its identity.
 
 use std::io;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, DiskState, Stage, Verdict};
+use super::decide::{self, AfterRefusal, DiskState, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
 use super::{CLOSE_PAUSE, PANICKED, at};
@@ -45,13 +45,18 @@ pub trait PreparedRecovery: Any + Send {
 }
 
 /// What a data directory has when the process starts.
-pub struct Found {
+pub struct Inspection {
     pub(super) state: DiskState,
     /// Whether the member is about to start for the first time, as the only one of a new cluster.
     pub(super) is_recovered: bool,
     /// Its identity, if it has a log.
     member: Option<Identity>,
     marker: Option<RecoveryMarker>,
+}
+
+enum Attempt {
+    Recovered,
+    Refused(RecoveryRefusal),
 }
 
 /// The steps of a start that can make a member the only one of its cluster.
@@ -85,7 +90,7 @@ impl Recoverer {
     ///
     /// # Errors
     /// It is in use, or cannot be read.
-    pub async fn inspect(&self) -> Result<Found, PrepareError> {
+    pub async fn inspect(&self) -> Result<Inspection, PrepareError> {
         let dir = Arc::clone(&self.dir);
         self.on_worker(move || inspect(&*dir)).await?
     }
@@ -97,12 +102,12 @@ impl Recoverer {
     /// The recovery is refused, or has failed.
     pub async fn follow(
         &self,
-        found: Found,
+        found: Inspection,
         request: Option<RecoveryRequest>,
         prepare: &PrepareRecovery,
         show: impl Fn(&dyn PreparedRecovery),
     ) -> Result<bool, PrepareError> {
-        let Found { mut is_recovered, member, marker, .. } = found;
+        let Inspection { mut is_recovered, member, marker, .. } = found;
         let Some(request) = request else {
             return self.change_marker(marker, None).await.map(|()| is_recovered);
         };
@@ -126,18 +131,22 @@ impl Recoverer {
                 );
                 next_marker = marker;
             }
-            (Verdict::Attempt, Some(identity)) => match Box::pin(self.attempt(identity, prepare, show))
-                .await?
-            {
-                None => is_recovered = true,
-                Some(refusal) => match decide::after_refusal(request, refusal.is_shared(), marker) {
-                    Some(refused) => {
-                        self.change_marker(marker, Some(refused)).await?;
-                        return Err(PrepareError::Refused(refusal));
+            (Verdict::Attempt, Some(identity)) => {
+                match Box::pin(self.attempt(identity, prepare, show)).await? {
+                    Attempt::Recovered => is_recovered = true,
+                    Attempt::Refused(refusal) => {
+                        match decide::after_refusal(request, refusal.is_shared(), marker) {
+                            AfterRefusal::Exit(refused) => {
+                                self.change_marker(marker, Some(refused)).await?;
+                                return Err(PrepareError::Refused(refusal));
+                            }
+                            AfterRefusal::StartAsUsual => tracing::warn!(
+                                "{flag} is refused, and this member starts as usual: {refusal}"
+                            ),
+                        }
                     }
-                    None => tracing::warn!("{flag} is refused, and this member starts as usual: {refusal}"),
-                },
-            },
+                }
+            }
             (Verdict::Record | Verdict::Attempt, _) => {}
         }
         self.change_marker(marker, next_marker).await?;
@@ -150,7 +159,7 @@ impl Recoverer {
         identity: Identity,
         prepare: &PrepareRecovery,
         show: impl Fn(&dyn PreparedRecovery),
-    ) -> Result<Option<RecoveryRefusal>, PrepareError> {
+    ) -> Result<Attempt, PrepareError> {
         // Reading the files takes long. Another member that is about to recover must find this one meanwhile.
         let responder = self.respond(identity, Bytes::new()).await?;
         let prepare = Arc::clone(prepare);
@@ -182,7 +191,7 @@ impl Recoverer {
         }
         drop(responder);
         clock::sleep(&*self.clock, CLOSE_PAUSE).await;
-        Ok(refusal)
+        Ok(refusal.map_or(Attempt::Recovered, Attempt::Refused))
     }
 
     /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no
@@ -243,7 +252,7 @@ impl Recoverer {
     }
 }
 
-fn inspect(dir: &dyn MemberDir) -> Result<Found, PrepareError> {
+fn inspect(dir: &dyn MemberDir) -> Result<Inspection, PrepareError> {
     let disk = dir.shared_disk();
     let path = dir.location();
     let identity = identity::load(&**disk, path).map_err(StartError::from)?;
@@ -257,7 +266,7 @@ fn inspect(dir: &dyn MemberDir) -> Result<Found, PrepareError> {
     };
     // The node reports a folder that cannot be read.
     let has_backup = snapshot::files(disk, &restore_dir(path)).is_ok_and(|files| !files.is_empty());
-    Ok(Found {
+    Ok(Inspection {
         state: DiskState { stage, has_backup },
         is_recovered,
         member: identity.filter(|identity| identity.log_created),

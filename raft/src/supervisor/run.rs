@@ -8,7 +8,7 @@ use super::error::Failure;
 use super::intent::Intent;
 use super::monitor::Ending;
 use super::prepare::prepare;
-use super::program::Program;
+use super::program::{Program, StopCause};
 use crate::node::{Environment, NodeOptions, StopReason};
 
 /// Runs a member until `stop` completes, its node fails, or it is removed for good. With self-healing, a removed member that is still
@@ -41,13 +41,13 @@ pub async fn run<P: Program>(
         let ending = tokio::select! {
             biased;
             ending = supervisor.watch(&raft, Some(P::leader(&node)), program.serve(&node)) => ending,
-            () = &mut stop => return Ok(program.shut_down(node, &StopReason::Shutdown).await),
+            () = &mut stop => return Ok(program.shut_down(node, StopCause::Requested).await),
         };
         let departure = match ending {
             Ending::Stopped(reason) => return Ok(reason),
             Ending::Departs(departure) => departure,
         };
-        if !supervisor.depart(departure, raft, program.shut_down(node, &StopReason::Removed)).await? {
+        if !supervisor.depart(departure, raft, program.shut_down(node, StopCause::Departure)).await? {
             return Ok(Arc::new(StopReason::Removed));
         }
     }

@@ -24,7 +24,7 @@ use raft::disk::{Disk, SharedDisk};
 use raft::net::{BoxStream, Remote};
 use raft::node::{NodeOptions, StopReason};
 use raft::supervisor::decide::{Bootstrap, BootstrapIntent};
-use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing};
+use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing, StopCause};
 use sim_engine::operator::small_node::{self, DATA_DIR};
 use sim_engine::operator::{Keys, Pods, Service, Volume, name};
 
@@ -146,7 +146,7 @@ impl Host for Process<'_> {
         Box::pin(self.pods.write(self.pod, node))
     }
 
-    fn stopping(&self, _: &StopReason) {
+    fn stopping(&self, _: StopCause) {
         let may_move_files = self.pods.configure(self.pod, |it| it.heals);
         self.pods.ended(self.pod, may_move_files);
     }

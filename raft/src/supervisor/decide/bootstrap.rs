@@ -20,7 +20,7 @@ impl LifeCycle {
         if let Some(why) = self.why_no_bootstrap(view) {
             return Step::Wait(why);
         }
-        if self.quiet_rounds < self.rounds_before_bootstrap() && !mutant!("heal-believes-list") {
+        if self.rounds_waited < self.rounds_before_bootstrap() && !mutant!("heal-believes-list") {
             return Step::Listen;
         }
         if self.options.founding != Bootstrap::Restore {

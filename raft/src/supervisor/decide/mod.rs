@@ -1,4 +1,4 @@
-//! Every decision in the life of a member, without I/O: whether it bootstraps a cluster, joins one, serves, recovers, quarantines its
+//! The decisions in the life of a member, without I/O: whether it bootstraps a cluster, joins one, serves, recovers, quarantines its
 //! files or halts (`docs/adr/0022`).
 //!
 //! The flags are judged once. Then the supervisor works in *rounds*, four a second until the member runs. It shows [`LifeCycle`] a [`View`], and
@@ -17,9 +17,18 @@
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. Of several such members, the most up-to-date goes on. |
 //!
+//! # What the rules rely on
+//!
+//! - **A wiped disk cannot take its old id.** Each data directory draws a random *incarnation*, and the configuration has that of each
+//!   member. The others refuse the id with any other incarnation, and the node's start then fails. With fixed ids, this is the only check.
+//! - **A recovered cluster's id shows its ancestry.** If B and C are both recovered from A, both `supersedes` A, and chance makes one of them
+//!   supersede the other. `fences` leaves that chance out: B and C fence only A. To *replace* a cluster means to fence it.
+//! - **A cluster refuses the connections of one that it fences**, with the answer *removed*. So a member from before a recovery stops as
+//!   soon as it reaches a recovered one, also without self-healing and without a probe. `with_data` then decides about its files.
+//!
 //! # Released names
 //!
-//! Fields and variants cannot be renamed. In the field's terms:
+//! [`lifecycle`](crate::lifecycle) has released these types, so their fields and variants keep their names. In the field's terms:
 //!
 //! | name | term |
 //! |---|---|
@@ -52,7 +61,7 @@ pub(crate) use first_start::{
     DiskState, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_start, manual_start,
 };
 pub use members::{Naming, Situation};
-pub(crate) use recovery_request::{REFUSALS_MAX, Verdict, after_refusal, judge_request};
+pub(crate) use recovery_request::{AfterRefusal, REFUSALS_MAX, Verdict, after_refusal, judge_request};
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
@@ -67,7 +76,7 @@ pub struct LifeCycle {
     /// The list of the last round.
     list: List,
     /// The rounds in a row with that list, and without another member that is about to recover.
-    quiet_rounds: u32,
+    rounds_waited: u32,
     has_seen_cluster: bool,
     /// Whether another member was about to recover or to bootstrap alone, in any round. With a backup, one with a leader counts too.
     has_met_claim: bool,
@@ -82,7 +91,7 @@ impl LifeCycle {
         Self {
             options,
             list: List::new(),
-            quiet_rounds: 0,
+            rounds_waited: 0,
             has_seen_cluster: false,
             has_met_claim: false,
             met: BTreeSet::new(),
@@ -97,10 +106,10 @@ impl LifeCycle {
     /// Decides one round.
     pub fn step(&mut self, view: &View) -> Step {
         if self.list == view.list {
-            self.quiet_rounds = self.rounds_before_bootstrap().min(self.quiet_rounds + 1);
+            self.rounds_waited = self.rounds_before_bootstrap().min(self.rounds_waited + 1);
         } else {
             self.list = view.list.clone();
-            self.quiet_rounds = 0;
+            self.rounds_waited = 0;
         }
         match &view.own {
             LocalState::Empty | LocalState::Backup if !view.list.contains_key(&self.options.name) => {
@@ -123,7 +132,7 @@ impl LifeCycle {
     }
 
     fn is_quiet(&self) -> bool {
-        self.quiet_rounds >= self.options.quiet_rounds
+        self.rounds_waited >= self.options.quiet_rounds
     }
 }
 

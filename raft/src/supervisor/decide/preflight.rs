@@ -22,25 +22,25 @@ impl LifeCycle {
         self.met.extend(members.iter().map(|peer| peer.id));
 
         if let Some(objection) = already_recovered(own, view) {
-            return self.refuse(objection);
+            return self.refuse_or_linger(objection);
         }
         if let Some(objection) = self.living_majority(own) {
             // A claimant that still reads its files has probed nobody yet, and must find this member when it does.
             if claimants.iter().any(|peer| peer.last.is_none()) {
-                self.quiet_rounds = 0;
+                self.rounds_waited = 0;
             }
-            return self.refuse(objection);
+            return self.refuse_or_linger(objection);
         }
         if let Some(objection) = better_claimant(own, &claimants) {
-            return self.refuse(objection);
+            return self.refuse_or_linger(objection);
         }
         if !claimants.is_empty() {
             // A worse claimant gives way when it sees this one. But it may have decided before this one answered, and be recovering.
-            self.quiet_rounds = 0;
+            self.rounds_waited = 0;
             return Step::Listen;
         }
         if let Some(objection) = self.living_leader(&members) {
-            return self.refuse(objection);
+            return self.refuse_or_linger(objection);
         }
         if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
     }
@@ -69,7 +69,7 @@ impl LifeCycle {
 
     /// A forced claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because
     /// the majority needs them. So this one keeps answering until the others have had time to meet it.
-    fn refuse(&self, objection: Objection) -> Step {
+    fn refuse_or_linger(&self, objection: Objection) -> Step {
         if self.has_met_claim && !self.is_quiet() {
             return Step::Listen;
         }

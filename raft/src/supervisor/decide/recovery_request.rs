@@ -48,7 +48,14 @@ fn uses_up(marker: RecoveryMarker, request: RecoveryRequest) -> bool {
     }
 }
 
-/// The marker with which a refused start ends, so that the operator notices. `None` if the member starts as usual instead:
+/// What follows a refusal.
+pub(crate) enum AfterRefusal {
+    /// The process ends with this marker, so that the operator notices.
+    Exit(RecoveryMarker),
+    StartAsUsual,
+}
+
+/// A refused member ends, except in two cases:
 ///
 /// - Other members were told to recover too (`is_shared`). If all of them ended, the majority would be gone.
 /// - The request names its cluster. That is meant to stay in a chart.
@@ -56,13 +63,15 @@ pub(crate) fn after_refusal(
     request: RecoveryRequest,
     is_shared: bool,
     marker: Option<RecoveryMarker>,
-) -> Option<RecoveryMarker> {
+) -> AfterRefusal {
+    if is_shared || request != RecoveryRequest::Forced {
+        return AfterRefusal::StartAsUsual;
+    }
     let before = match marker {
         Some(RecoveryMarker::Refused { times }) => times,
         _ => 0,
     };
-    (request == RecoveryRequest::Forced && !is_shared)
-        .then_some(RecoveryMarker::Refused { times: before + 1 })
+    AfterRefusal::Exit(RecoveryMarker::Refused { times: before + 1 })
 }
 
 #[cfg(test)]
@@ -79,7 +88,10 @@ mod tests {
             let mut attempts = 0;
             while attempts < 9 && judge_request(request, Some(7), marker) == Verdict::Attempt {
                 attempts += 1;
-                marker = after_refusal(request, is_shared, marker).or(Some(RecoveryMarker::Seen(request)));
+                marker = Some(match after_refusal(request, is_shared, marker) {
+                    AfterRefusal::Exit(marker) => marker,
+                    AfterRefusal::StartAsUsual => RecoveryMarker::Seen(request),
+                });
             }
             assert_eq!(attempts, expected, "{request:?}");
         }

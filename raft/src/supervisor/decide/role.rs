@@ -22,9 +22,9 @@ pub(crate) enum Kind {
     /// It waits for the record, or with [`NO_ID`] for an id. `is_added`: the cluster knows its disk.
     Joiner { is_added: bool },
     /// The same, but no member of the cluster has answered yet. They may be opening their files, with this node as a founder.
-    Early,
+    AwaitsAnswer,
     /// It waits without an id for a cluster that it has seen, and tells those who would restore a backup.
-    Witness,
+    SawCluster,
 }
 
 /// How to start the node.
@@ -68,10 +68,10 @@ impl Role {
     /// Whether a node that has started in this role reaches what `next` would, and so need not start again.
     pub(crate) fn covers(&self, next: &Self) -> bool {
         match (self.kind, next.kind) {
-            // That says nothing new.
-            (Kind::Founder | Kind::Early | Kind::Joiner { .. }, Kind::Early) => true,
+            // The members that it has asked may only be opening their files.
+            (Kind::Founder | Kind::AwaitsAnswer | Kind::Joiner { .. }, Kind::AwaitsAnswer) => true,
             _ if self.id != next.id => false,
-            // Its own start has brought this about.
+            // It has got the cluster's record, or the cluster that it bootstraps has begun to answer.
             (_, Kind::Member { .. }) | (Kind::Founder, Kind::Joiner { is_added: true }) => true,
             (Kind::Joiner { .. }, Kind::Joiner { .. }) => {
                 next.addresses.iter().all(|(id, address)| self.addresses.get(id) == Some(address))

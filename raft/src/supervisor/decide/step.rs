@@ -37,7 +37,8 @@ pub enum Step {
     Stop(Conflict),
     /// It stays halted, so it does not start.
     Stay,
-    /// It ends, because the list does not name it, or it was removed and has no self-healing.
+    /// It ends, because the list does not name it, or it was removed and has no self-healing. An empty member that the list has named before
+    /// waits instead, because the list may be half-written.
     Exit,
     /// It becomes the only member of a new cluster.
     Recover,

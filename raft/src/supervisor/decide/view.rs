@@ -220,7 +220,7 @@ pub struct ProbedPeer {
     pub has_other_history: bool,
     /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
     pub contains_own: bool,
-    /// Whether it is about to recover its cluster.
+    /// Whether it is about to recover its cluster, or to begin one alone from a backup.
     pub is_recovering: bool,
     /// The last entry that it would keep, once it knows that.
     pub last: Option<LogId>,
