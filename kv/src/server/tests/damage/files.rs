@@ -242,6 +242,37 @@ fn a_self_healing_member_without_its_identity_does_not_ask_for_a_new_one() {
     });
 }
 
+#[test]
+fn the_released_steps_of_a_start_recover_once_and_guard_the_node() {
+    use crate::server::{Guard, RecoveryRequest, StartRecovery};
+    run(async {
+        let mut members = Members::new(1).await;
+        let before = members.node(0).raft().cluster();
+        members.stop(0).await;
+        let setup = &members.setups[0];
+        let recovery = StartRecovery {
+            dir: DataDir::new(Arc::new(RealDisk), setup.raft.data_dir.clone(), setup.kv.clone()),
+            listen: setup.raft.listen.clone(),
+            addresses: Vec::new(),
+            peer: setup.raft.peer.clone(),
+            environment: environment(&members.net),
+            seed: 1,
+        };
+        let shown = std::cell::Cell::new(None);
+        for recovers in [true, false] {
+            let forced = recovery.run(Some(RecoveryRequest::Forced), |plan| shown.set(Some(plan.cluster)));
+            assert_eq!(Box::pin(forced).await, Ok(recovers));
+            assert_eq!(shown.take(), if recovers { before } else { None });
+            let guard = Guard::new(&[], setup, environment(&members.net));
+            let node = Box::pin(guard.start(setup)).await.unwrap();
+            assert_ne!(node.raft().cluster(), before);
+            node.raft().shutdown().await;
+            assert_eq!(*Box::pin(guard.run(&node)).await, raft::node::StopReason::Shutdown);
+            node.shutdown().await;
+        }
+    });
+}
+
 /// A stopped member with the key `new`, whose log is from before that write.
 async fn with_older_log() -> Members {
     let mut members = Members::new(1).await;
