@@ -53,6 +53,8 @@ pub(super) async fn prepare<P: Program>(
         }
         None => found.is_recovered,
     };
+    // Its thread is not needed while a member waits to be added.
+    drop(recoverer);
 
     if let Members::SelfHealing(SelfHealing { name, list, cluster, restore, .. }) = intent.members {
         let start = StartOptions { founding: bootstrap, cluster, ..StartOptions::new(name) };
