@@ -102,8 +102,7 @@ fn a_revocation_that_will_be_denied_needs_no_space() {
         member.operate(Operation::Auth(change));
     }
     let bytes_for = |name: &str| {
-        let caller = Caller::User { name: name.into(), since: member.reader.auth().revision() };
-        assert!(member.reader.auth().rights(&caller).is_ok());
+        let caller = member.reader.auth().caller(name).unwrap();
         member.reader.bytes_to_delete(&Operation::RevokeLease { lease: LEASE }, &caller)
     };
     assert!(bytes_for("root") > 0);
