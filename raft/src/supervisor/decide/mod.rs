@@ -197,6 +197,22 @@ mod tests {
     }
 
     #[test]
+    fn a_second_recovery_is_refused_beside_the_first_cluster_and_does_not_stop_that() {
+        let recovered = successor(7, 1);
+        let claim = LocalState::Recovering(RecoveryClaim { cluster: recovered, ..RecoveryClaim::default() });
+        let led = ProbedPeer { has_leader: true, ..ProbedPeer::new(String::new(), NodeId(2), Some(7)) };
+        let mut life_cycle =
+            LifeCycle::new(StartOptions { quiet_rounds: 0, ..StartOptions::new(String::new()) });
+        assert!(matches!(life_cycle.step(&View::new(claim, List::new(), vec![led])), Step::Refuse { .. }));
+
+        let own =
+            MemberState { cluster: 7, phase: Phase::Running { has_leader: true }, ..MemberState::default() };
+        let claimant =
+            ProbedPeer { is_recovering: true, ..ProbedPeer::new(String::new(), NodeId(1), Some(recovered)) };
+        assert_eq!(step(own, &[claimant]), Step::Serve);
+    }
+
+    #[test]
     fn of_two_members_that_have_restored_a_backup_one_forms_a_cluster() {
         let forms = |own: &str, other: &str| {
             let list = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();

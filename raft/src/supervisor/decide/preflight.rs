@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use super::{LifeCycle, Objection, ProbedPeer, RecoveryClaim, Step, View};
 use crate::core::NodeId;
+use crate::lineage::supersedes;
 use crate::mutant;
 
 impl LifeCycle {
@@ -39,7 +40,7 @@ impl LifeCycle {
             self.rounds_waited = 0;
             return Step::Listen;
         }
-        if let Some(objection) = self.living_leader(&members) {
+        if let Some(objection) = self.living_leader(own, &members, view) {
             return self.refuse_or_linger(objection);
         }
         if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
@@ -61,8 +62,14 @@ impl LifeCycle {
 
     /// A member with a leader proves a majority, even one that this member cannot reach. That counts only in the last round, because
     /// a member still knows its leader for a moment after the majority is lost.
-    fn living_leader(&self, members: &[&ProbedPeer]) -> Option<Objection> {
-        let led = members.iter().find(|peer| peer.has_leader)?;
+    ///
+    /// The same holds for the cluster from which this member was recovered before. Its majority may have returned since.
+    fn living_leader(&self, own: &RecoveryClaim, members: &[&ProbedPeer], view: &View) -> Option<Objection> {
+        let is_of_ancestor = |peer: &&ProbedPeer| {
+            peer.cluster.is_some_and(|its| supersedes(own.cluster, its)) && !mutant!("recover-ignores-parent")
+        };
+        let ancestors = view.sights.iter().filter(is_of_ancestor);
+        let led = members.iter().copied().chain(ancestors).find(|peer| peer.has_leader)?;
         let counts = self.is_quiet() && !mutant!("recover-counts-ids");
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
     }

@@ -87,9 +87,11 @@ fn has_diverged(view: &View) -> bool {
     view.sights.iter().any(|peer| peer.has_other_history)
 }
 
-/// The nodes whose cluster was recovered from that of this member, directly or in several steps.
+/// The nodes whose cluster was recovered from that of this member, directly or in several steps. One that is about to recover again
+/// serves nobody, and may yet be refused because this member's cluster works.
 fn successors<'a>(own: &MemberState, view: &'a View) -> Vec<&'a ProbedPeer> {
-    view.sights.iter().filter(|peer| peer.replaces(own.cluster)).collect()
+    let serves = |peer: &&ProbedPeer| !peer.is_recovering || mutant!("claimant-fences");
+    view.sights.iter().filter(serves).filter(|peer| peer.replaces(own.cluster)).collect()
 }
 
 /// A volume from before a recovery is not needed if the recovery has kept every write in its log.

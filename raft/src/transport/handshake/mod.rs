@@ -112,13 +112,14 @@ pub(crate) fn judge(
     if let Some(answer) = answer_anyone(local, context, accepted_nodes, hello) {
         return answer;
     }
+    // A member that does not run yet fences nobody. Its pre-flight check may still find that the caller's cluster works.
+    if matches!(accepted_nodes, AcceptedNodes::Listening { .. }) {
+        return Answer::Refuse(Refusal::NotFormed);
+    }
     if let Some((ours, its)) = local.cluster.as_ref().zip(hello.cluster)
         && fences(ours.cluster, parent(ours), its)
     {
         return Answer::Refuse(Refusal::Removed);
-    }
-    if matches!(accepted_nodes, AcceptedNodes::Listening { .. }) {
-        return Answer::Refuse(Refusal::NotFormed);
     }
     if hello.to != member && !mutant!("cluster-mix") {
         return Answer::Refuse(Refusal::WrongMember { member });

@@ -504,8 +504,24 @@ impl<S: Service> Operator<'_, S> {
                 format!("nobody has stopped for good: {}", self.describe()),
             ));
         }
+        if is_given_up {
+            self.force_again(chosen, others).await?;
+        }
         self.turn_healing_on();
         self.decide().await
+    }
+
+    /// A recovered member has halted beside the majority of its old cluster. Forcing it must not stop that majority either.
+    async fn force_again(&self, recovered: usize, majority: &[usize]) -> Result<(), Failure> {
+        self.pods.stop(recovered);
+        self.pods.allow_exit("majority");
+        self.pods.configure(recovered, |it| it.is_forced = true);
+        self.pods.start(recovered);
+        self.pass(PATIENCE_NS).await?;
+        self.pods.stop(recovered);
+        self.pods.configure(recovered, |it| it.is_forced = false);
+        self.pods.allow_exit(CONFLICT);
+        self.expect_undisturbed(majority)
     }
 
     pub(super) fn turn_healing_on(&self) {
