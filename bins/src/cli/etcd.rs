@@ -58,9 +58,12 @@ pub(crate) struct EtcdArgs {
     /// The same from a file, separated by commas or lines; with --self-healing, changes of the file apply while the member runs
     #[arg(long, value_name = "FILE", conflicts_with = "initial_cluster")]
     initial_cluster_file: Option<PathBuf>,
-    /// While this file of a restore exists, its members replace those of `initial_cluster_file`. The first start removes it.
+    /// The file in which a restore has named the members, and their list. It counts until the first start removes that file.
     #[arg(skip)]
-    restored_list: Option<PathBuf>,
+    restored_list: Option<(PathBuf, String)>,
+    /// The other listed members, if a restore has left them out. They may still run.
+    #[arg(skip)]
+    pub(crate) former_peers: Vec<String>,
     /// `existing` joins a cluster, after `etcdctl member add`
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,

@@ -37,7 +37,11 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         Some(_) => Members::ByAddress,
         None => Members::ById,
     };
-    Ok(Intent { members, others: config.other_addresses(), recover })
+    Ok(Intent {
+        members,
+        others: [config.other_addresses(), args.etcd.former_peers.clone()].concat(),
+        recover,
+    })
 }
 
 fn self_healing(args: &ServeArgs, config: &NodeConfig) -> Result<SelfHealing, Failure> {

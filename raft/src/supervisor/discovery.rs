@@ -134,9 +134,7 @@ impl Discovery<'_> {
                     // A recovered member must serve alone, also if the option to restore was left on.
                     let is_recovered =
                         matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
-                    supervisor
-                        .voter_target
-                        .reset(&view.list, self.restores() && supervisor.restore.is_some() && !is_recovered);
+                    supervisor.voter_target.reset(&view.list, self.restores() && !is_recovered);
                     if responder.take().is_some() {
                         clock::sleep(&*supervisor.clock, CLOSE_PAUSE).await;
                     }
@@ -248,9 +246,10 @@ impl Discovery<'_> {
         let Supervisor { prober, name, naming, .. } = self.supervisor;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.supervisor.identity().await?.unwrap_or(new);
+        let policy = self.supervisor.life_cycle().options.founding;
         let context = if announces_cluster {
             Announcement::HasSeenCluster.encode(&[])
-        } else if self.restores() {
+        } else if matches!(policy, Bootstrap::Restore | Bootstrap::AloneIfUnopposed) {
             Announcement::BeginsAlone.encode(&[])
         } else {
             (naming.write)(name)

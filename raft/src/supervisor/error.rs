@@ -163,6 +163,12 @@ pub enum PrepareError {
         /// Where a member answers.
         address: String,
     },
+    /// It would be one of two clusters at the listed addresses.
+    #[error(
+        "the restore has named this member as the only one, but at the listed addresses a cluster works, or another member begins one. \
+         Stop those, take them off the list, or restore with all members in --initial-cluster"
+    )]
+    NotAlone,
     /// It is forced to begin a new cluster, and has nothing to begin with.
     #[error(
         "--force-new-cluster is refused: {} holds no data; correct --data-dir, or remove the flag from a new member",

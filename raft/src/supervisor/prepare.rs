@@ -38,13 +38,22 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    if intent.recover == Some(RecoveryRequest::Forced)
-        && let Some(is_alone) = forced_backup(disk, options, &recoverer).await?
+    // A restore that names only this member has replaced its list, so it has nobody to bootstrap with.
+    let is_restored_alone =
+        matches!(intent.members, Members::ByAddress) && disk.has_backup && options.members.len() == 1;
+    if (is_restored_alone || intent.recover == Some(RecoveryRequest::Forced))
+        && let Some(is_alone) = begins_alone(disk, options, &recoverer).await?
     {
         bootstrap = decide::after_lone_start(bootstrap, is_alone);
         if is_alone {
             options.join = false;
             options.members.retain(|id, _| *id == options.core.id);
+        } else if is_restored_alone && !disk.is_member() {
+            return Err(PrepareError::NotAlone);
+        } else if intent.recover.is_some() {
+            tracing::warn!(
+                "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+            );
         }
     }
     let is_recovered = match &program.recovery() {
@@ -96,8 +105,8 @@ async fn judge_flags(
     Ok(policy)
 }
 
-/// Whether a forced member with a restored backup begins alone. `None` if it has no such backup.
-async fn forced_backup(
+/// Whether a member with a restored backup may begin alone, as it is told to. `None` if it has no such backup.
+async fn begins_alone(
     disk: DiskState,
     options: &NodeOptions,
     recoverer: &Recoverer,
@@ -108,10 +117,5 @@ async fn forced_backup(
         LoneStart::Decided { is_alone } => is_alone,
         LoneStart::AfterPreflight => recoverer.may_begin_alone().await?,
     };
-    if !is_alone {
-        tracing::warn!(
-            "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
-        );
-    }
     Ok(Some(is_alone))
 }

@@ -195,6 +195,7 @@ impl Processes {
                 Bootstrap::Restore => BootstrapIntent::Restore { by: name.clone() },
                 Bootstrap::Never if let Some(by) = restorer => BootstrapIntent::Restore { by },
                 Bootstrap::Never => BootstrapIntent::BackupsExist { advice: "there are backups".to_owned() },
+                Bootstrap::AloneIfUnopposed => BootstrapIntent::RestoredAlone,
                 _ => BootstrapIntent::New,
             };
             let mut others = it.list.clone();

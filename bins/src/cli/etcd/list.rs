@@ -25,8 +25,12 @@ impl EtcdArgs {
 
     /// The list, separated by commas. In the file, lines separate too, and there can be comments.
     pub(super) fn list_text(&self) -> Result<String, ConfigError> {
-        let is_replaced = self.restored_list.as_ref().is_some_and(|path| path.exists());
-        let (Some(path), false) = (&self.initial_cluster_file, is_replaced) else {
+        if let Some((path, list)) = &self.restored_list
+            && path.exists()
+        {
+            return Ok(list.clone());
+        }
+        let Some(path) = &self.initial_cluster_file else {
             return Ok(self.initial_cluster.clone().unwrap_or_default());
         };
         let text = read_text(path)?;

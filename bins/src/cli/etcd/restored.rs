@@ -83,14 +83,19 @@ impl EtcdArgs {
         if members.count() == 1 {
             // Its own flags know best how it is reached. With self-healing it begins alone, and the listed members join it.
             if !heals {
+                let mut listed = self.listed().unwrap_or_default();
+                listed.remove(self.name());
+                self.former_peers = listed.into_values().collect();
                 self.initial_cluster = None;
                 self.initial_cluster_file = None;
             }
             return Ok(());
         }
         self.name = Some(members.name);
-        self.initial_cluster = Some(members.initial_cluster);
-        self.restored_list = Some(RestoredMembers::path(data_dir));
+        if !self.has_list() {
+            self.initial_cluster = Some(members.initial_cluster.clone());
+        }
+        self.restored_list = Some((RestoredMembers::path(data_dir), members.initial_cluster));
         Ok(())
     }
 }

@@ -40,7 +40,7 @@ impl LifeCycle {
         if !self.is_quiet() || self.is_backup_superseded(view) {
             return Step::Listen;
         }
-        Step::Form { is_alone: self.bootstraps_alone() }
+        Step::Form { is_alone: self.bootstraps_alone(view) }
     }
 
     /// A cluster that has answered or called once still exists when it falls silent. Its members may only be restarting.
@@ -97,9 +97,12 @@ impl LifeCycle {
     }
 
     /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.
-    fn bootstraps_alone(&self) -> bool {
+    fn bootstraps_alone(&self, view: &View) -> bool {
         match self.options.founding {
             Bootstrap::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
+            Bootstrap::AloneIfUnopposed => {
+                !self.has_met_claim && !self.has_seen_cluster && !has_peer_seen_cluster(view)
+            }
             Bootstrap::Restore => true,
             Bootstrap::WithAll | Bootstrap::Never => false,
         }

@@ -94,8 +94,8 @@ pub(crate) fn bootstrap_policy(
     Ok(match intent {
         BootstrapIntent::Given(policy) => *policy,
         BootstrapIntent::Restore { by } if by == name => Bootstrap::Restore,
-        // The same guards hold as if it had restored by itself: the old cluster may still answer.
-        BootstrapIntent::RestoredAlone if disk.has_backup => Bootstrap::Restore,
+        // Nobody has forced this. The old cluster may still answer, or the operator has done the same on each member.
+        BootstrapIntent::RestoredAlone if disk.has_backup => Bootstrap::AloneIfUnopposed,
         BootstrapIntent::Restore { .. } | BootstrapIntent::RestoredAlone => Bootstrap::Never,
         // With a restored backup, the operator has already followed the advice.
         BootstrapIntent::BackupsExist { .. } if !disk.has_backup && !mutant!("backups-unguarded") => {
@@ -150,7 +150,7 @@ pub(crate) fn lone_start(disk: DiskState, has_others: bool) -> LoneStart {
 pub(crate) const fn after_lone_start(policy: Bootstrap, is_alone: bool) -> Bootstrap {
     match policy {
         _ if !is_alone => Bootstrap::WithAll,
-        Bootstrap::WithAll => Bootstrap::Alone,
+        Bootstrap::WithAll | Bootstrap::AloneIfUnopposed => Bootstrap::Alone,
         policy => policy,
     }
 }
@@ -202,9 +202,7 @@ mod tests {
                         assert!(!disk.is_member() && (pinned.is_some() || names == "a"), "{case}");
                         continue;
                     };
-                    let restores = intent == restore("a")
-                        || (intent == BootstrapIntent::RestoredAlone && disk.has_backup);
-                    assert_eq!(policy == Bootstrap::Restore, restores, "{case}");
+                    assert_eq!(policy == Bootstrap::Restore, intent == restore("a"), "{case}");
                     assert_eq!(after_lone_start(policy, false), Bootstrap::WithAll, "{case}");
                     if !disk.has_backup {
                         assert_eq!(policy == Bootstrap::WithAll, intent == BootstrapIntent::New, "{case}");

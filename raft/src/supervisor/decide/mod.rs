@@ -213,6 +213,31 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_was_restored_alone_waits_for_all_once_it_has_met_a_rival() {
+        let empty = ProbedPeer::new("b".to_owned(), NodeId(0), None);
+        for (peer, is_alone) in [
+            (ProbedPeer { is_recovering: true, ..empty.clone() }, false),
+            (ProbedPeer { cluster: Some(7), ..empty.clone() }, false),
+            (empty, true),
+        ] {
+            let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+            let mut life_cycle = LifeCycle::new(StartOptions {
+                founding: Bootstrap::AloneIfUnopposed,
+                quiet_rounds: 1,
+                ..options
+            });
+            assert_eq!(
+                life_cycle.step(&View::new(LocalState::Backup, list.clone(), vec![peer])),
+                Step::Listen
+            );
+            assert_eq!(
+                life_cycle.step(&View::new(LocalState::Backup, list, Vec::new())),
+                Step::Form { is_alone }
+            );
+        }
+    }
+
+    #[test]
     fn of_two_members_that_have_restored_a_backup_one_forms_a_cluster() {
         let forms = |own: &str, other: &str| {
             let list = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();

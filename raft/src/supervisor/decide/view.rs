@@ -64,6 +64,8 @@ pub enum Bootstrap {
     Restore,
     /// None, unless it has a backup on its disk.
     Never,
+    /// Like [`Alone`](Self::Alone), but any sign of a cluster is enough to wait for all listed members instead.
+    AloneIfUnopposed,
 }
 
 /// What a member knows in one round.

@@ -74,15 +74,20 @@ impl<S: Service> Operator<'_, S> {
         if self.random.chance(500) {
             forced.truncate(1);
         }
+        // A restore that names only its own member means nearly the same.
+        let is_by_flag = self.random.chance(500);
         for pod in forced {
             self.pods.configure(pod, |it| it.restores_first = true);
-            self.pods.configure(pod, |it| it.is_forced = true);
+            if is_by_flag {
+                self.pods.configure(pod, |it| it.is_forced = true);
+            } else {
+                self.pods.configure(pod, |it| it.founding.0 = Bootstrap::AloneIfUnopposed);
+            }
         }
         self.start_all();
         self.settle().await?;
         (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.is_forced = false));
-        self.stop_all();
-        self.start_all();
+        self.remove_restore_option();
         Ok(())
     }
 }
