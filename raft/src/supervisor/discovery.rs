@@ -134,7 +134,7 @@ impl Discovery<'_> {
                     // A recovered member must serve alone, also if the option to restore was left on.
                     let is_recovered =
                         matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
-                    supervisor.voter_target.reset(&view.list, self.restores() && !is_recovered);
+                    supervisor.voter_target.reset(&view.list, self.begins_alone() && !is_recovered);
                     if responder.take().is_some() {
                         clock::sleep(&*supervisor.clock, CLOSE_PAUSE).await;
                     }
@@ -232,6 +232,14 @@ impl Discovery<'_> {
         Ok(Some(Role { kind, id: member, addresses: BTreeMap::new() }))
     }
 
+    /// Whether a backup makes this member a cluster of one, without anybody having forced that.
+    fn begins_alone(&self) -> bool {
+        matches!(
+            self.supervisor.life_cycle().options.founding,
+            Bootstrap::Restore | Bootstrap::AloneIfUnopposed
+        )
+    }
+
     fn restores(&self) -> bool {
         self.supervisor.life_cycle().options.founding == Bootstrap::Restore
     }
@@ -246,10 +254,9 @@ impl Discovery<'_> {
         let Supervisor { prober, name, naming, .. } = self.supervisor;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.supervisor.identity().await?.unwrap_or(new);
-        let policy = self.supervisor.life_cycle().options.founding;
         let context = if announces_cluster {
             Announcement::HasSeenCluster.encode(&[])
-        } else if matches!(policy, Bootstrap::Restore | Bootstrap::AloneIfUnopposed) {
+        } else if self.begins_alone() {
             Announcement::BeginsAlone.encode(&[])
         } else {
             (naming.write)(name)

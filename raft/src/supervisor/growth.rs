@@ -7,7 +7,8 @@
 //!    machines are gone takes them off the list. A recovered cluster stops waiting once nobody has been joining it for
 //!    [`RECOVERED_PATIENCE`], or a load balancer would keep clients from it for good.
 //! 2. **A member that is set to restore takes no writes meanwhile as the only voter.** If it lost its disk, it would restore the backup
-//!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered.
+//!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered. The same holds
+//!    after a restore that has named only this member: the others may yet return with the old cluster.
 //!
 //! Any other single voter takes writes. After a recovery its disk is the only copy of all data anyway, and the others may never return.
 //!
@@ -39,7 +40,7 @@ pub struct VoterTarget(Mutex<Target>);
 #[derive(Clone, Copy, Debug, Default)]
 struct Target {
     voters: usize,
-    /// Whether the member would restore a backup if its disk were empty.
+    /// Whether rule 2 applies.
     restores: bool,
 }
 
