@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
@@ -47,11 +48,16 @@ pub(crate) fn log(format: LogFormat, default: &str) {
     }
 }
 
-/// Appends all later lines to this file too.
+/// Appends all later lines to this file too, unless it gets them already.
 pub(crate) fn append_to(path: &str) -> io::Result<()> {
     // A pipe that nobody reads must not hold up the start, or stderr.
     let file = File::options().create(true).append(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    FILES.lock().unwrap_or_else(PoisonError::into_inner).push(file);
+    let place = |file: BorrowedFd<'_>| rustix::fs::fstat(file).ok().map(|found| (found.st_dev, found.st_ino));
+    let is_same = |other: BorrowedFd<'_>| place(other) == place(file.as_fd());
+    let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !is_same(io::stderr().as_fd()) && !files.iter().any(|other| is_same(other.as_fd())) {
+        files.push(file);
+    }
     Ok(())
 }
 
