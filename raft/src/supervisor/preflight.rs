@@ -12,6 +12,7 @@ use super::decide::{
 use crate::clock::{self, Clock};
 use crate::core::{Configuration, LogId, NodeId};
 use crate::formation::Prober;
+use crate::identity::Identity;
 
 /// A recovery that has yet to ask. It asks by address, because ids may have changed.
 pub struct Preflight {
@@ -35,6 +36,12 @@ impl Preflight {
         let claim =
             RecoveryClaim { cluster, survivors, last, voters, learners: configuration.learners.clone() };
         Self { claim, list, options: StartOptions::new(String::new()) }
+    }
+
+    /// That of a member whose state cannot be rebuilt, so that any other claimant is better. It knows only its cluster's founders.
+    pub(super) fn without_entries(identity: &Identity) -> Self {
+        let Some(record) = &identity.cluster else { panic!("a member with a log has a cluster") };
+        Self::new(record.cluster, [identity.member].into(), LogId::ZERO, &record.configuration())
     }
 
     pub(super) const fn last_kept(&self) -> LogId {

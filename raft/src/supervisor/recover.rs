@@ -161,37 +161,52 @@ impl Recoverer {
         show: impl Fn(&dyn PreparedRecovery),
     ) -> Result<Attempt, PrepareError> {
         // Reading the files takes long. Another member that is about to recover must find this one meanwhile.
-        let responder = self.respond(identity, Bytes::new()).await?;
+        let responder = self.respond(identity.clone(), Bytes::new()).await?;
         let prepare = Arc::clone(prepare);
         let mut progress = self.progress();
-        let recovery =
-            self.on_worker(move || prepare(&mut progress)).await?.map_err(PrepareError::Recovery)?;
-        let preflight = recovery.preflight().also_at(&self.others);
+        let prepared = self.on_worker(move || prepare(&mut progress)).await?;
+
+        // A member that cannot recover takes part too. It may be needed for the majority that makes another one's recovery needless.
+        let preflight = match &prepared {
+            Ok(recovery) => recovery.preflight(),
+            Err(error) if crate::mutant!("unrecoverable-exits") => {
+                return Err(PrepareError::Recovery(error.kind().into()));
+            }
+            Err(_) => Preflight::without_entries(&identity),
+        };
         responder.claim(preflight.last_kept());
+        tracing::info!("asking the other members before a recovery; silent addresses can take half a minute");
+        let objection = preflight.also_at(&self.others).run(&*self.clock, &self.prober).await;
 
         let path = self.dir.location().to_owned();
-        let refusal = if recovery.has_loss() {
-            Some(RecoveryRefusal::Loss { path })
-        } else {
-            tracing::info!(
-                "asking the other members before a recovery; silent addresses can take half a minute"
-            );
-            let objection = preflight.run(&*self.clock, &self.prober).await;
-            objection.map(|(objection, is_shared)| RecoveryRefusal::Objection { path, objection, is_shared })
+        let attempt = match (objection, prepared) {
+            (Some((objection, is_shared)), prepared) => {
+                self.on_worker(move || drop(prepared)).await?;
+                Attempt::Refused(RecoveryRefusal::Objection { path, objection, is_shared })
+            }
+            (None, Err(error)) => return Err(PrepareError::Recovery(error)),
+            (None, Ok(recovery)) if recovery.has_loss() => {
+                self.on_worker(move || drop(recovery)).await?;
+                Attempt::Refused(RecoveryRefusal::Loss { path })
+            }
+            (None, Ok(recovery)) => {
+                show(&*recovery);
+                self.apply(recovery).await?;
+                Attempt::Recovered
+            }
         };
-        if refusal.is_some() {
-            self.on_worker(move || drop(recovery)).await?;
-        } else {
-            show(&*recovery);
-            let mut progress = self.progress();
-            let seed = self.seed;
-            let applied = self.on_worker(move || recovery.apply(seed, &mut progress)).await?;
-            let cluster = ClusterId(applied.map_err(PrepareError::Recovery)?);
-            tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster or --recover");
-        }
         drop(responder);
         clock::sleep(&*self.clock, CLOSE_PAUSE).await;
-        Ok(refusal.map_or(Attempt::Recovered, Attempt::Refused))
+        Ok(attempt)
+    }
+
+    async fn apply(&self, recovery: Box<dyn PreparedRecovery>) -> Result<(), PrepareError> {
+        let mut progress = self.progress();
+        let seed = self.seed;
+        let applied = self.on_worker(move || recovery.apply(seed, &mut progress)).await?;
+        let cluster = ClusterId(applied.map_err(PrepareError::Recovery)?);
+        tracing::warn!(%cluster, "this member is now the only one of a new cluster; remove --force-new-cluster or --recover");
+        Ok(())
     }
 
     /// Whether a member with a restored backup, which is told to begin alone, may do so: no other member is told the same, and no

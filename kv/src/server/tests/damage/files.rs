@@ -6,6 +6,7 @@ use raft::snapshot::{self, restore_dir};
 use super::*;
 use crate::recovery::{self, DataDir, Recovery, RecoveryError};
 use crate::repair::snapshots::from_snapshots;
+use crate::server::{Guard, RecoveryRequest, StartRecovery};
 use crate::store::row::Position;
 use crate::store::values::record;
 
@@ -242,22 +243,43 @@ fn a_self_healing_member_without_its_identity_does_not_ask_for_a_new_one() {
     });
 }
 
+fn start_recovery(members: &Members, at: usize) -> StartRecovery {
+    let setup = &members.setups[at];
+    StartRecovery {
+        dir: DataDir::new(Arc::new(RealDisk), setup.raft.data_dir.clone(), setup.kv.clone()),
+        listen: setup.raft.listen.clone(),
+        addresses: Vec::new(),
+        peer: setup.raft.peer.clone(),
+        environment: environment(&members.net),
+        seed: 1,
+    }
+}
+
+#[test]
+fn forced_members_stay_one_cluster_if_one_of_them_has_no_state() {
+    run(async {
+        let mut members = Members::new(3).await;
+        for at in 0..3 {
+            members.stop(at).await;
+        }
+        for folder in ["store", "snapshots"] {
+            std::fs::remove_dir_all(members.path(1, folder)).unwrap();
+        }
+        let force = async |at| {
+            Box::pin(start_recovery(&members, at).run(Some(RecoveryRequest::Forced), |_| {})).await
+        };
+        assert_eq!(tokio::join!(force(0), force(1)), (Ok(false), Ok(false)));
+    });
+}
+
 #[test]
 fn the_released_steps_of_a_start_recover_once_and_guard_the_node() {
-    use crate::server::{Guard, RecoveryRequest, StartRecovery};
     run(async {
         let mut members = Members::new(1).await;
         let before = members.node(0).raft().cluster();
         members.stop(0).await;
         let setup = &members.setups[0];
-        let recovery = StartRecovery {
-            dir: DataDir::new(Arc::new(RealDisk), setup.raft.data_dir.clone(), setup.kv.clone()),
-            listen: setup.raft.listen.clone(),
-            addresses: Vec::new(),
-            peer: setup.raft.peer.clone(),
-            environment: environment(&members.net),
-            seed: 1,
-        };
+        let recovery = start_recovery(&members, 0);
         let shown = std::cell::Cell::new(None);
         for recovers in [true, false] {
             let forced = recovery.run(Some(RecoveryRequest::Forced), |plan| shown.set(Some(plan.cluster)));
