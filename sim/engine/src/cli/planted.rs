@@ -13,9 +13,11 @@ const ROWS: &str = include_str!("../../planted-bugs.md");
 /// The bugs that only show in runs with leader leases.
 const OF_LEASES: [&str; 4] = ["lease-ack-time", "lease-drift", "lease-length", "lease-transfer"];
 
-/// A bug in the simulator, a second bug that is planted together with it, and whether some run should fail. A bug in the
+/// A bug, a second bug that is planted together with it, and whether some run should fail. A bug in the
 /// simulator shows only when it hides another bug.
-const IN_SIMULATOR: [(&str, &str, bool); 4] = [
+const PAIRED: [(&str, &str, bool); 5] = [
+    // A snapshot fails again and again only if its size is underestimated.
+    ("discard-awaits-snapshot", "links-unreserved", true),
     // There are two checkers. If one misses a violation, the other one reports it.
     ("checker-search-blind", "local-read", true),
     ("checker-witness-time", "read-unapplied", true),
@@ -82,15 +84,15 @@ pub(crate) fn saved_plan(id: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("planted").join(format!("{id}.json"))
 }
 
-/// All planted bugs: first those in the product, sorted by name, then those in the simulator.
+/// All planted bugs: sorted by name, and those that need a second one last.
 pub fn all() -> Vec<Planted> {
     let planted = |(id, _)| {
-        let in_simulator = IN_SIMULATOR.iter().find(|(other, ..)| *other == id);
+        let paired = PAIRED.iter().find(|(other, ..)| *other == id);
         Planted {
             id,
-            with: in_simulator.map(|(_, with, _)| *with),
+            with: paired.map(|(_, with, _)| *with),
             leases: if OF_LEASES.contains(&id) { Leases::Safe } else { Leases::Random },
-            found: in_simulator.is_none_or(|(.., found)| *found),
+            found: paired.is_none_or(|(.., found)| *found),
         }
     };
     let mut all: Vec<Planted> = rows().map(planted).collect();

@@ -85,6 +85,14 @@ fn decide(
     if !rules.is_empty() && !rules.contains(&rule.as_str()) {
         return Err(Miss::OtherRule(rule));
     }
+    // The second bug must not be enough to break the rule.
+    if let Some(with) = bug.with
+        && bug.found
+        && !rules.is_empty()
+        && let Some(failure) = run(with)?
+    {
+        return Err(Miss::FailsAnyway(failure));
+    }
     if !bug.found
         && let Some(failure) = run(&format!("{},{failing}", bug.id))?
     {
