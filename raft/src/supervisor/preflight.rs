@@ -44,6 +44,12 @@ impl Preflight {
         Self::new(record.cluster, [identity.member].into(), LogId::ZERO, &record.configuration())
     }
 
+    /// Makes any other claimant better. None must give way to a member that is then refused for its damage.
+    pub(super) const fn giving_way(mut self) -> Self {
+        self.claim.last = LogId::ZERO;
+        self
+    }
+
     pub(super) const fn last_kept(&self) -> LogId {
         self.claim.last
     }

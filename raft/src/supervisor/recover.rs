@@ -168,6 +168,7 @@ impl Recoverer {
 
         // A member that cannot recover takes part too. It may be needed for the majority that makes another one's recovery needless.
         let preflight = match &prepared {
+            Ok(recovery) if recovery.has_loss() => recovery.preflight().giving_way(),
             Ok(recovery) => recovery.preflight(),
             Err(error) if crate::mutant!("unrecoverable-exits") => {
                 return Err(PrepareError::Recovery(error.kind().into()));
@@ -180,11 +181,15 @@ impl Recoverer {
 
         let path = self.dir.location().to_owned();
         let attempt = match (objection, prepared) {
+            // Unless another member is about to recover, this error is what the operator must hear.
+            (None | Some((_, false)), Err(error)) => return Err(PrepareError::Recovery(error)),
             (Some((objection, is_shared)), prepared) => {
+                if let Err(error) = &prepared {
+                    tracing::warn!("this member cannot recover alone: {error}");
+                }
                 self.on_worker(move || drop(prepared)).await?;
                 Attempt::Refused(RecoveryRefusal::Objection { path, objection, is_shared })
             }
-            (None, Err(error)) => return Err(PrepareError::Recovery(error)),
             (None, Ok(recovery)) if recovery.has_loss() => {
                 self.on_worker(move || drop(recovery)).await?;
                 Attempt::Refused(RecoveryRefusal::Loss { path })
@@ -218,6 +223,9 @@ impl Recoverer {
         if self.others.is_empty() {
             return Ok(true);
         }
+        tracing::info!(
+            "asking the other members before this one begins alone; silent addresses can take half a minute"
+        );
         // One of the addresses may lead to this member. The seed tells its answer from those of the others.
         let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
         let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
