@@ -318,7 +318,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let mut setup = setup(&config, seed()?, &nets, metrics);
     // A member ignores this flag, but with self-healing it holds for its successor.
     if config.self_healing {
-        setup.raft.join = args.join || args.etcd.is_existing();
+        setup.raft.join |= args.join || args.etcd.is_existing();
     }
     if let Some(issuer) = issuer {
         setup.server.front_end = setup.server.front_end.map(|make| jwt::accept(issuer, make));

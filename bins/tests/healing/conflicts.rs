@@ -207,6 +207,16 @@ fn restored_members_that_are_all_forced_form_one_cluster() {
         pods.wait_for_voters(3, &[]);
         assert_eq!([1, 2].map(|pod| pods.cluster(pod)), [pods.cluster(0); 2]);
         pods.expect_key("k");
+
+        pods.wipe(0);
+        let volume = format!("--data-dir={}", pods.volume(0).display());
+        let alone = format!("--initial-cluster=m0={}", pods.peer_url(0));
+        let own = format!("--initial-advertise-peer-urls={}", pods.peer_url(0));
+        assert_eq!(code(&raftkv(&["snapshot", "restore", &file, &volume, "--name=m0", &alone, &own], "")), 0);
+        pods.put("the others have a leader");
+        pods.start(0, &[]);
+        let expected = if flags.is_empty() { "a cluster works" } else { "a cluster runs at" };
+        assert!(pods.refusal(0).contains(expected));
     }
 }
 

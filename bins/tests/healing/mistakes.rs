@@ -118,8 +118,8 @@ fn a_member_that_is_added_by_hand_is_not_taken_for_silent_when_it_arrives() {
     pods.start(3, &["--initial-cluster-file=longer"]);
     pods.wait("it answers", || Some(pods.member(3)).filter(|member| member["answers"] == true));
     pods.status_with("does not list the member m3");
-    for path in ["/health", "/readyz"] {
-        let answer = http(&pods.endpoints()[3], &format!("GET {path}"), "", "");
+    for (request, body) in [("GET /health", ""), ("GET /readyz", ""), ("POST /v3/maintenance/alarm", "{}")] {
+        let answer = http(&pods.endpoints()[3], request, "", body);
         assert!(answer.status == 503 && answer.body.contains("does not vote"), "{answer:?}");
     }
 }

@@ -92,7 +92,13 @@ impl EtcdArgs {
             return Ok(());
         }
         self.name = Some(members.name);
-        if !self.has_list() {
+        // A flag that lacks a restored member is out of date, and self-healing would remove that member. A file can be corrected.
+        let own = self.listed().unwrap_or_default();
+        let restored =
+            Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }.listed()?;
+        if self.initial_cluster_file.is_none()
+            && restored.iter().any(|(name, urls)| own.get(name) != Some(urls))
+        {
             self.initial_cluster = Some(members.initial_cluster.clone());
         }
         self.restored_list = Some((RestoredMembers::path(data_dir), members.initial_cluster));
