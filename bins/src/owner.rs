@@ -70,10 +70,15 @@ impl<'a> ForOwner<'a> {
             let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let file = File::from(openat(dir, name, flags, Mode::empty())?);
             let found = file.metadata()?;
-            let is_new = found.created().or_else(|_| found.modified())? >= self.since
-                && (found.is_dir() || found.nlink() == 1);
-            if found.uid() == ROOT && !is_new {
-                return Err(io::Error::other(format!("{name:?} was not written by this command")));
+            // An interrupted attempt may have left folders, and an empty lock file.
+            let is_new = found.len() == 0 || found.created().or_else(|_| found.modified())? >= self.since;
+            let is_ours = found.is_dir() || (found.is_file() && found.nlink() == 1 && is_new);
+            if found.uid() == ROOT && !is_ours {
+                tracing::warn!(
+                    "{name:?} in {} stays root's, because this command has not written it",
+                    self.path.display()
+                );
+                continue;
             }
             if found.is_dir() {
                 self.chown_content(&file, owner)?;
