@@ -11,8 +11,8 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use crate::datadir::remove::{self, Replacement};
 use crate::datadir::{self, CONFLICT};
-use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, OpenMode};
 
 /// How much of the file is read.

@@ -133,7 +133,7 @@ names! {
     RESTORED_VALUES = "values.tmp", "restore/{}", "recovery", Temporary;
     /// A new value file of a restored state, until its snapshot has it.
     RESTORED_FILE_PREFIX = "values-", "restore/{}N.tmp", "recovery", Temporary;
-    /// The last start was asked to recover, so the next one ignores that request.
+    /// The last start was asked to recover, so the next one ignores that request. It also counts refused starts, which may be repeated twice.
     FORCED = "FORCED", "{}", "supervisor", Record;
     /// The next `FORCED`.
     FORCED_STAGED = "FORCED.tmp", "{}", "supervisor", Temporary;
@@ -142,7 +142,7 @@ names! {
     CONFLICT = "CONFLICT", "{}", "supervisor", Record;
     /// The next `CONFLICT`.
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "supervisor", Temporary;
-    /// The quarantined files of a removed member. They may be deleted once its successor votes. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
+    /// The quarantined files of a removed member. They may be deleted once its successor votes, if no data is missing: release 0.2.0 moved them here without comparing the logs. A later quarantine in the same cluster replaces them. If the name is taken, it gets a suffix such as `.2`.
     QUARANTINE_PREFIX = "removed-", "{}ID/", "supervisor", Data;
     /// Quarantined files, until all of them are moved.
     QUARANTINE_BEGUN = "removed.new", "{}/", "supervisor", Data;

@@ -134,7 +134,7 @@ impl Discovery<'_> {
                     // A recovered member must serve alone, also if the option to restore was left on.
                     let is_recovered =
                         matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
-                    supervisor.voter_target.reset(&view.list, self.begins_alone() && !is_recovered);
+                    supervisor.voter_target.reset(&view.list, self.restores_unforced() && !is_recovered);
                     if responder.take().is_some() {
                         clock::sleep(&*supervisor.clock, CLOSE_PAUSE).await;
                     }
@@ -233,7 +233,7 @@ impl Discovery<'_> {
     }
 
     /// Whether a backup makes this member a cluster of one, without anybody having forced that.
-    fn begins_alone(&self) -> bool {
+    fn restores_unforced(&self) -> bool {
         matches!(
             self.supervisor.life_cycle().options.founding,
             Bootstrap::Restore | Bootstrap::AloneIfUnopposed
@@ -256,7 +256,7 @@ impl Discovery<'_> {
         let identity = self.supervisor.identity().await?.unwrap_or(new);
         let context = if announces_cluster {
             Announcement::HasSeenCluster.encode(&[])
-        } else if self.begins_alone() {
+        } else if self.restores_unforced() {
             Announcement::BeginsAlone.encode(&[])
         } else {
             (naming.write)(name)

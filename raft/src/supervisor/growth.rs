@@ -92,7 +92,7 @@ fn wanted_voters(list: &List, configuration: &Configuration) -> usize {
 }
 
 /// Whether a new member is on its way to a vote. One that has died on that way stays in the configuration, and does not count.
-fn is_joined<R: Send + 'static>(raft: &RaftHandle<R>, configuration: &Configuration) -> bool {
+fn has_live_joiner<R: Send + 'static>(raft: &RaftHandle<R>, configuration: &Configuration) -> bool {
     raft.peer_states()
         .iter()
         .any(|peer| configuration.joining.contains(&peer.id) && peer.reach == Reach::Reached)
@@ -131,7 +131,7 @@ impl Supervisor {
             if votes && membership.committed && voters >= wanted {
                 return self.voter_target.set(0);
             }
-            if !votes || !membership.committed || is_joined(raft, &membership.configuration) {
+            if !votes || !membership.committed || has_live_joiner(raft, &membership.configuration) {
                 last_growth = self.clock.now();
             } else if self.clock.now().since(last_growth) >= RECOVERED_PATIENCE
                 && self.is_cluster_recovered().await

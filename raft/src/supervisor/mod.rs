@@ -1,7 +1,7 @@
 //! The *supervisor* owns the life of a member: it decides whether to bootstrap a cluster, join one, restore, recover, serve, quarantine
 //! its files or halt (`docs/adr/0022`). Only raftkv's own crates use this module, and it can change in any release.
 //!
-//! The store, [`machine`](crate::machine) and the simulator all call [`run`]. They pass what the operator has asked for, the [`Intent`],
+//! The store, [`machine`](crate::machine) and the simulator all call [`run()`]. They pass what the operator has asked for, the [`Intent`],
 //! and a [`Program`] that can start a node. **Begin with [`decide`], which makes these decisions without I/O.** The other files gather what it
 //! needs to know, and carry out its steps:
 //!

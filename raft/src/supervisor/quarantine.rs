@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::core::NodeId;
+use crate::datadir::remove::{self, Replacement};
 use crate::datadir::{self, QUARANTINE_BEGUN, QUARANTINE_PREFIX, is_quarantine};
 use crate::disk::Disk;
-use crate::disk::remove::{self, Replacement};
 use crate::identity;
 use crate::node::StartError;
 

@@ -22,7 +22,7 @@
 //! - **A wiped disk cannot take its old id.** Each data directory draws a random *incarnation*, and the configuration has that of each
 //!   member. The others refuse the id with any other incarnation, and the node's start then fails. With fixed ids, this is the only check.
 //! - **A recovered cluster's id shows its ancestry.** If B and C are both recovered from A, both `supersedes` A, and chance makes one of them
-//!   supersede the other. `fences` leaves that chance out: B and C fence only A. To *replace* a cluster means to fence it.
+//!   supersede the other. `fences` leaves that chance out: B and C fence A and its ancestors, but not each other. To *replace* a cluster means to fence it.
 //! - **A cluster refuses the connections of one that it fences**, with the answer *removed*. So a member from before a recovery stops as
 //!   soon as it reaches a recovered one, also without self-healing and without a probe. `with_data` then decides about its files.
 //!
