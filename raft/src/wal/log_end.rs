@@ -105,8 +105,11 @@ pub(super) fn state_at_end(salt: Salt, header: Option<&Header>, bytes: &[u8]) ->
         }
         (from, at, chain) = (at + len, at + len, next);
     }
-    let next_bytes = length_if_next(rest_from(at), log_state.last).unwrap_or(RECORD_BYTES);
-    if let Some(trailer) = Trailer::beyond(bytes, salt, at) {
+    let next_bytes = length_if_next(rest_from(at), log_state.last);
+    // Damage to that `chain` hides the intact write after the marker. So it is enough that the marker itself was synced.
+    let may_be_hidden = next_bytes.is_some() && !mutant!("marker-hides-write");
+    let next_bytes = next_bytes.unwrap_or(RECORD_BYTES);
+    if let Some(trailer) = Trailer::beyond(bytes, salt, if may_be_hidden { from } else { at }) {
         log_state = trailer.merged_with(log_state);
     }
     Some(Reach { salt, log_state, end: at, proof: from..at + next_bytes })

@@ -97,6 +97,25 @@ fn one_destroyed_page_loses_no_entry_and_no_vote_in_silence() {
     }
 }
 
+#[test]
+fn no_damaged_byte_before_the_last_write_hides_that_write() {
+    const RECORD_BYTES: usize = 25;
+    const MARKER_BYTES: usize = 87;
+    for bytes_before in (1..=MARKER_BYTES).step_by(2) {
+        let member = Member::with_options(&entries(1, 1..=2), FOUR_PAGES);
+        let (mut wal, _) = member.open().unwrap();
+        wal.append(None, &entries(1, 3..=3)).unwrap();
+        // An idle log ends with a marker, so the next write needs none of its own.
+        wal.mark_synced().unwrap();
+        wal.append(None, &entries(1, 4..=4)).unwrap();
+        wal.sync().unwrap();
+        drop(wal);
+        let (path, payload_at) = member.place(1, 4);
+        flip(&path, payload_at - RECORD_BYTES - bytes_before);
+        assert_eq!(lost(&member.open().unwrap().1), Some(LogId::new(1, 4)), "{bytes_before}");
+    }
+}
+
 /// Overwrites the only segment from this offset to the end of its file.
 fn destroy_from(member: &Member, offset: usize, filler: u8) {
     let file = RealDisk.open(&member.files(".wal")[0], OpenMode::Write).unwrap();
