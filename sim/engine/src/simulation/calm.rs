@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{SECOND, Simulation, Stage, Steps};
+use super::{HEAL_NS_MAX, SECOND, Simulation, Stage, Steps};
 use crate::report::{Failure, Witness};
 
 const RULE: &str = "a calm cluster is prompt";
@@ -52,7 +52,18 @@ impl Simulation {
         }
         // Then all are connected, and nothing runs that could wake up a sleeper by chance.
         self.progress(all).await?;
+        let committed = self.context.invariants.rules().committed;
         self.context.time.sleep(SECOND).await;
+        // The run goes on breaking transfers after its faults. A node that still waits for its snapshot is not calm yet.
+        let awaits_transfer = |node: &u8| {
+            self.cluster.transfer_resets(*node) > 0
+                && self.cluster.view(*node).is_some_and(|it| it.applied().index < committed)
+        };
+        if all.iter().any(awaits_transfer) {
+            self.wait("a broken transfer is completed", HEAL_NS_MAX, || !all.iter().any(awaits_transfer))
+                .await?;
+            self.context.time.sleep(SECOND).await;
+        }
         for &node in all {
             let Some(view) = self.cluster.view(node) else { continue };
             self.promptly(node, "a write succeeds", 0, async { _ = self.workload.write_through(node).await })
