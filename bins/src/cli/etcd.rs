@@ -64,6 +64,9 @@ pub(crate) struct EtcdArgs {
     /// The other listed members, if a restore has left them out. They may still run.
     #[arg(skip)]
     pub(crate) former_peers: Vec<String>,
+    /// Those of `initial_cluster_file` that a restore has not named. Unlike the flag, that file is kept up to date.
+    #[arg(skip)]
+    pub(crate) left_out: Vec<String>,
     /// `existing` joins a cluster, after `etcdctl member add`
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true, value_name = "new|existing")]
     initial_cluster_state: Option<ClusterState>,

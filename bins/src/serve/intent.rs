@@ -40,6 +40,7 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
     Ok(Intent {
         members,
         others: [config.other_addresses(), args.etcd.former_peers.clone()].concat(),
+        left_out: args.etcd.left_out.clone(),
         recover,
     })
 }

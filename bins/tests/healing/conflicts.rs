@@ -215,8 +215,7 @@ fn restored_members_that_are_all_forced_form_one_cluster() {
         assert_eq!(code(&raftkv(&["snapshot", "restore", &file, &volume, "--name=m0", &alone, &own], "")), 0);
         pods.put("the others have a leader");
         pods.start(0, &[]);
-        let expected = if flags.is_empty() { "a cluster works" } else { "a cluster runs at" };
-        assert!(pods.refusal(0).contains(expected));
+        assert!(pods.refusal(0).contains("holds a backup to restore, but a cluster runs at"));
     }
 }
 

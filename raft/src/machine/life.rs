@@ -195,7 +195,7 @@ impl Service {
             has_started: Notify::new(),
             stop: Arc::default(),
         };
-        Ok((service, Intent { members, others, recover: None }))
+        Ok((service, Intent { members, others, left_out: Vec::new(), recover: None }))
     }
 
     fn supervise(

@@ -19,6 +19,8 @@ pub struct Intent {
     pub members: Members,
     /// The addresses for peers at which the operator expects other members.
     pub others: Vec<String>,
+    /// The addresses of the listed members that a restore has left out. If a cluster answers there, the restored one does not begin.
+    pub left_out: Vec<String>,
     /// Makes the member the only voter of a new cluster, unless a majority of the old one is alive.
     pub recover: Option<RecoveryRequest>,
 }

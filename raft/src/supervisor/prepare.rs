@@ -38,6 +38,14 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
+    // Nobody else would ask them, and they may yet regain their majority.
+    if !disk.is_member()
+        && intent.recover != Some(RecoveryRequest::Forced)
+        && let Some(own) = options.members.get(&options.core.id)
+        && let Some(address) = manual_join::find_cluster(&own.address, &intent.left_out, environment).await
+    {
+        return Err(PrepareError::ClusterExists { address });
+    }
     // A restore that names only this member has replaced its list, so it has nobody to bootstrap with.
     let is_restored_alone =
         matches!(intent.members, Members::ByAddress) && disk.has_backup && options.members.len() == 1;

@@ -204,6 +204,7 @@ impl Processes {
             Intent {
                 members: if it.heals { Members::SelfHealing(healing) } else { Members::ByAddress },
                 others: others.into_values().collect(),
+                left_out: Vec::new(),
                 recover: it.is_forced.then_some(RecoveryRequest::Forced),
             }
         })

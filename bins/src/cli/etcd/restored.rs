@@ -80,10 +80,17 @@ impl EtcdArgs {
         }
         self.initial_cluster_state = Some(ClusterState::New);
         let Some(members) = RestoredMembers::load(data_dir)? else { return Ok(()) };
+        let own = self.listed().unwrap_or_default();
+        let restored =
+            Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }.listed()?;
+        if self.initial_cluster_file.is_some() {
+            let left_out = own.iter().filter(|(name, _)| !restored.contains_key(*name));
+            self.left_out = left_out.map(|(_, urls)| urls.clone()).collect();
+        }
         if members.count() == 1 {
             // Its own flags know best how it is reached. With self-healing it begins alone, and the listed members join it.
             if !heals {
-                let mut listed = self.listed().unwrap_or_default();
+                let mut listed = own;
                 listed.remove(self.name());
                 self.former_peers = listed.into_values().collect();
                 self.initial_cluster = None;
@@ -93,9 +100,6 @@ impl EtcdArgs {
         }
         self.name = Some(members.name);
         // A flag that lacks a restored member is out of date, and self-healing would remove that member. A file can be corrected.
-        let own = self.listed().unwrap_or_default();
-        let restored =
-            Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }.listed()?;
         if self.initial_cluster_file.is_none()
             && restored.iter().any(|(name, urls)| own.get(name) != Some(urls))
         {
