@@ -22,6 +22,7 @@ use crate::node::{Environment, StartError};
 use crate::recovery;
 use crate::snapshot::{self, restore_dir};
 use crate::transport::PeerOptions;
+use crate::wal::{self, WalIdentity};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -175,9 +176,16 @@ impl Recoverer {
             }
             Err(_) => Preflight::without_entries(&identity),
         };
-        responder.claim(preflight.last_kept());
-        tracing::info!("asking the other members before a recovery; silent addresses can take half a minute");
-        let objection = preflight.also_at(&self.others).run(&*self.clock, &self.prober).await;
+        // But without a log it cannot start either, so the others must not count on it.
+        let can_recover = prepared.as_ref().is_ok_and(|recovery| !recovery.has_loss());
+        let mut objection = None;
+        if can_recover || self.has_log(&identity).await? {
+            responder.claim(preflight.last_kept());
+            tracing::info!(
+                "asking the other members before a recovery; silent addresses can take half a minute"
+            );
+            objection = preflight.also_at(&self.others).run(&*self.clock, &self.prober).await;
+        }
 
         let path = self.dir.location().to_owned();
         let attempt = match (objection, prepared) {
@@ -203,6 +211,18 @@ impl Recoverer {
         drop(responder);
         clock::sleep(&*self.clock, CLOSE_PAUSE).await;
         Ok(attempt)
+    }
+
+    async fn has_log(&self, identity: &Identity) -> Result<bool, StartError> {
+        let Some(record) = &identity.cluster else { return Ok(false) };
+        let owner = WalIdentity {
+            cluster: record.cluster,
+            member: identity.member,
+            incarnation: identity.incarnation,
+        };
+        let disk = Arc::clone(self.dir.shared_disk());
+        let logs = self.dir.location().join(datadir::LOGS);
+        self.on_worker(move || wal::belongs_to(&*disk, &logs, owner).unwrap_or(false)).await
     }
 
     async fn apply(&self, recovery: Box<dyn PreparedRecovery>) -> Result<(), PrepareError> {
