@@ -82,7 +82,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
         let until_ns = sent_ns.map_or(u64::MAX, |sent_ns| sent_ns + CALL_NS);
         let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= until_ns)]);
         let mut events = before.last_varied(OPERATOR_EVENTS_MAX, REPETITIONS_MAX, |it| {
-            it.fact == Fact::Note || has_topic(it, OF_OPERATOR)
+            (it.fact == Fact::Note && !it.text.starts_with("constant: ")) || has_topic(it, OF_OPERATOR)
         });
         events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
         if failure.rule.contains("lease") {
@@ -132,6 +132,14 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
                 is_about(it) && (it.source == Source::Simulation || is_involved(it))
             }),
         );
+    }
+    if let Some(call) = failure.detail.split_once("call #").and_then(|(_, rest)| rest.split(' ').next()) {
+        let start = format!("#{call} ");
+        events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(&start)));
+    }
+    if failure.detail.contains("no healed node leads") {
+        let is_of_election = |it: &Record| it.fact.role().is_some() || it.text.contains("accepts snapshot");
+        events.extend(before.last_varied(EVENTS_MAX, REPETITIONS_MAX, is_of_election));
     }
     if failure.rule.contains("read") {
         events.extend(before.last(EVENTS_MAX, |it| is_involved(it) && confirms_read(&it.fact)));

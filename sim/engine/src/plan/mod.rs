@@ -200,6 +200,12 @@ impl Plan {
         if self.scenario.raft.tick_ns == 0 {
             return Err("tick_ns is 0".to_owned());
         }
+        if self.scenario.clocks.iter().any(|clock| clock.drift_ppm <= -1_000_000) {
+            return Err("a clock stands still or runs backward: its drift_ppm is -1000000 or less".to_owned());
+        }
+        if self.scenario.network.loss_per_mille >= 1_000 {
+            return Err("the network loses every packet: loss_per_mille is 1000 or more".to_owned());
+        }
         let JobDelays { wal, apply, reads, snapshot, checkpoint } = self.scenario.job_delays;
         let delays = [self.scenario.network.latency, wal, apply, reads, snapshot, checkpoint];
         if delays.iter().any(|delay| matches!(delay, Delay::Uniform { low_ns, high_ns } if low_ns > high_ns))

@@ -98,6 +98,16 @@ impl Simulation {
         }
         let elections =
             self.context.invariants.rules().elections - self.elections_before.load(Ordering::Relaxed);
+        // A removed member has ended on purpose, and explains nothing.
+        let removed = self
+            .context
+            .invariants
+            .committed_configuration()
+            .map(|it| it.removed.clone())
+            .unwrap_or_default();
+        states.retain(|node, state| {
+            state.status.is_some() || !removed.contains(&raft::core::NodeId((*node).into()))
+        });
         let steps = explain(&states, elections);
         let (of_clients, line) = self.workload.waits_for().unzip();
         let text = format!("not within {} s: {what}", (within_ns / 1_000_000) as f64 / 1e3);
