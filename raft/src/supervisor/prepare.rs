@@ -38,14 +38,7 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    // Nobody else would ask them, and they may yet regain their majority.
-    if !disk.is_member()
-        && intent.recover != Some(RecoveryRequest::Forced)
-        && let Some(own) = options.members.get(&options.core.id)
-        && let Some(address) = manual_join::find_cluster(&own.address, &intent.left_out, environment).await
-    {
-        return Err(PrepareError::ClusterExists { address });
-    }
+    refuse_beside_left_out(&intent, disk, options, environment).await?;
     // A restore that names only this member has replaced its list, so it has nobody to bootstrap with.
     let is_restored_alone =
         matches!(intent.members, Members::ByAddress) && disk.has_backup && options.members.len() == 1;
@@ -87,6 +80,23 @@ pub(super) async fn prepare<P: Program>(
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }
     Ok(supervisor)
+}
+
+/// No later step probes the members that a restore has left out, and they may yet regain their majority.
+async fn refuse_beside_left_out(
+    intent: &Intent,
+    disk: DiskState,
+    options: &NodeOptions,
+    environment: &Environment,
+) -> Result<(), PrepareError> {
+    if !disk.is_member()
+        && intent.recover != Some(RecoveryRequest::Forced)
+        && let Some(own) = options.members.get(&options.core.id)
+        && let Some(address) = manual_join::find_cluster(&own.address, &intent.left_out, environment).await
+    {
+        return Err(PrepareError::ClusterExists { address });
+    }
+    Ok(())
 }
 
 async fn judge_flags(
