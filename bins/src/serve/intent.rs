@@ -68,7 +68,10 @@ fn bootstrap(name: &str, args: &ServeArgs, config: &NodeConfig) -> Result<Bootst
     if let Some(restore) = start.restore() {
         return Ok(BootstrapIntent::Restore { by: restore.name.clone() });
     }
-    if RestoredMembers::load(&config.data_dir)?.is_some_and(|members| members.count() == 1) {
+    // The other members in a file may return with the old cluster, or have the same backup. So it waits for them.
+    if args.etcd.left_out.is_empty()
+        && RestoredMembers::load(&config.data_dir)?.is_some_and(|members| members.count() == 1)
+    {
         return Ok(BootstrapIntent::RestoredAlone);
     }
     if start.guards_backups()
