@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use madsim::task::JoinHandle;
 use raft::core::Index;
+use raft::node::NodeStatus;
 
 use super::{HEAL_NS_MAX, SECOND, Simulation, WATCH_NS};
 use crate::cluster::recycled_max;
@@ -17,8 +18,12 @@ use crate::report::{Failure, Witness};
 const CHECKED_PER_MILLE: u32 = 300;
 /// Larger segments take too many writes to fill.
 const SEGMENT_BYTES_MAX: u64 = 8 << 10;
-/// This many entries fill every limit of such a run. After them, only slow snapshots are left to wait for.
+/// This many entries fill every fixed limit of such a run. After them, only slow snapshots are left to wait for.
 const ENTRIES_MAX: u64 = 1_000;
+/// While the state grows, the next snapshot waits until the log has up to this many times the size of the last one.
+const GROWTH_MAX: u64 = 4;
+/// What an empty entry counts toward that.
+const ENTRY_BYTES_MIN: u64 = 32;
 /// Besides its live segments and those for reuse, a log has one that is being prepared, a lock and its extent.
 const OTHER_LOG_FILES_MAX: u64 = 3;
 /// The newest snapshot, one that is being written, and one that is being received or was in use.
@@ -34,7 +39,8 @@ impl Simulation {
         }
         let old = self.context.invariants.rules().committed;
         self.note(&format!("clients write until entry {old} is forgotten"));
-        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        let mut last_since = 0;
+        let mut end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         let mut writes = Vec::new();
         for &node in healed {
             while self.members_of(healed).contains(&node)
@@ -47,7 +53,15 @@ impl Simulation {
                         .seen_in([Witness::Node { node }]));
                 }
                 self.keep_writing(&mut random, healed, &mut writes);
-                self.context.time.sleep(if since < ENTRIES_MAX { WATCH_NS } else { SECOND / 2 }).await;
+                let mut needs_writes = since < ENTRIES_MAX;
+                if !needs_writes && self.may_await_more_log(node, old, since).await {
+                    needs_writes = true;
+                    // No snapshot is due yet, so the time does not count as long as the log grows.
+                    if std::mem::replace(&mut last_since, since) < since {
+                        end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+                    }
+                }
+                self.context.time.sleep(if needs_writes { WATCH_NS } else { SECOND / 2 }).await;
                 self.check_safety()?;
             }
         }
@@ -55,13 +69,23 @@ impl Simulation {
         Ok(())
     }
 
+    /// Whether the node's snapshot is before `old`, and so large that the entries since then need not have caused another.
+    async fn may_await_more_log(&self, node: u8, old: Index, entries: u64) -> bool {
+        let snapshot = self.status_if_running(node).await.and_then(|status| status.snapshot);
+        snapshot
+            .is_some_and(|(last, bytes)| last.index < old && entries * ENTRY_BYTES_MIN < GROWTH_MAX * bytes)
+    }
+
+    async fn status_if_running(&self, node: u8) -> Option<NodeStatus> {
+        let view = self.cluster.view(node)?;
+        self.answer(SECOND, view.raft().status()).await.flatten()
+    }
+
     /// What a node still keeps, although it should have forgotten the entry `old`.
     async fn excess(&self, node: u8, old: Index) -> Option<String> {
-        let status = match self.cluster.view(node) {
-            Some(view) => self.answer(SECOND, view.raft().status()).await.flatten(),
-            None => None,
+        let Some(status) = self.status_if_running(node).await else {
+            return Some("does not answer".to_owned());
         };
-        let Some(status) = status else { return Some("does not answer".to_owned()) };
         let snapshot = status.snapshot.unwrap_or_default().0;
         let files = |folder| self.cluster.machine(node).files_in(folder);
         if snapshot.index.min(status.checkpoint.index) < old {
