@@ -171,6 +171,8 @@ pub(crate) struct Overrides {
     pub(crate) members: Vec<MemberFlag>,
     pub(crate) seeds: String,
     pub(crate) join: bool,
+    /// Whether etcd's flags describe a node that is in a cluster already.
+    pub(crate) is_member: bool,
     pub(crate) self_healing: Option<bool>,
     pub(crate) placement: PlacementArgs,
     pub(crate) log_format: Option<LogFormat>,
@@ -244,6 +246,8 @@ pub(crate) struct NodeConfig {
     pub(crate) seeds: String,
     /// Whether to join an existing cluster instead of forming one.
     pub(crate) join: bool,
+    /// The same for the member that follows a removed one, with self-healing.
+    pub(crate) successor_joins: bool,
     pub(crate) self_healing: bool,
     pub(crate) placement: Placement,
     pub(crate) timeouts: Timeouts,
@@ -287,6 +291,7 @@ impl NodeConfig {
         let disk = DiskLimits::new(&limits, file_system_bytes(&data_dir));
         let File { backup_dir, backup_interval, backup_keep, .. } = file;
         let backups = flags.backups.schedule(BackupArgs { backup_dir, backup_interval, backup_keep });
+        let self_healing = flags.self_healing.unwrap_or(file.self_healing);
         let mut config = Self {
             id: NodeId(id),
             name: flags.name,
@@ -298,8 +303,9 @@ impl NodeConfig {
             auth: flags.auth,
             members,
             seeds: flags.seeds,
-            join: flags.join || file.join,
-            self_healing: flags.self_healing.unwrap_or(file.self_healing),
+            join: (flags.join || file.join) && !flags.is_member,
+            successor_joins: (flags.join || file.join) && self_healing,
+            self_healing,
             placement: flags
                 .placement
                 .or(PlacementArgs { zone: file.zone, leader_priority: file.leader_priority })

@@ -37,12 +37,7 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         Some(_) => Members::ByAddress,
         None => Members::ById,
     };
-    Ok(Intent {
-        members,
-        others: [config.other_addresses(), args.etcd.former_peers.clone()].concat(),
-        left_out: args.etcd.left_out.clone(),
-        recover,
-    })
+    Ok(Intent { members, others: config.other_addresses(), left_out: args.etcd.left_out.clone(), recover })
 }
 
 fn self_healing(args: &ServeArgs, config: &NodeConfig) -> Result<SelfHealing, Failure> {
@@ -68,10 +63,7 @@ fn bootstrap(name: &str, args: &ServeArgs, config: &NodeConfig) -> Result<Bootst
     if let Some(restore) = start.restore() {
         return Ok(BootstrapIntent::Restore { by: restore.name.clone() });
     }
-    // The other members in a file may return with the old cluster, or have the same backup. So it waits for them.
-    if args.etcd.left_out.is_empty()
-        && RestoredMembers::load(&config.data_dir)?.is_some_and(|members| members.count() == 1)
-    {
+    if RestoredMembers::load(&config.data_dir)?.is_some_and(|members| members.count() == 1) {
         return Ok(BootstrapIntent::RestoredAlone);
     }
     if start.guards_backups()

@@ -85,7 +85,7 @@ fn setup(config: &NodeConfig, seed: u64, nets: &Nets, metrics: etcd::Metrics) ->
     };
     let members = config.members.iter().map(|(&id, addresses)| (id, member(id, addresses))).collect();
     let mut raft = NodeOptions::new(core, config.data_dir.clone(), config.peer_listen.clone(), members);
-    raft.join = config.join;
+    raft.join = config.join || config.successor_joins;
     // A list of names describes the first start. `etcdctl member update` may have changed an address since.
     raft.overrides = config.name.is_none();
     raft.peer.snapshot_bytes_per_second = limits.snapshot_bytes_per_second;
@@ -316,10 +316,6 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         intent::expect_restored_members(&config)?;
     }
     let mut setup = setup(&config, seed()?, &nets, metrics);
-    // A member ignores this flag, but with self-healing it holds for its successor.
-    if config.self_healing {
-        setup.raft.join |= args.join || args.etcd.is_existing();
-    }
     if let Some(issuer) = issuer {
         setup.server.front_end = setup.server.front_end.map(|make| jwt::accept(issuer, make));
     }
@@ -357,7 +353,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
 
 fn lookout(intent: &Intent, setup: &NodeSetup, environment: Environment) -> Lookout {
     let Members::SelfHealing(healing) = &intent.members else {
-        return Lookout::new(None, setup, environment).also_at(intent.others.clone());
+        return Lookout::new(None, setup, environment)
+            .also_at([&intent.others[..], &intent.left_out.addresses].concat());
     };
     let read = Arc::clone(&healing.list);
     Lookout::new(Some(Arc::new(move || read().map_err(|error| error.to_string()))), setup, environment)

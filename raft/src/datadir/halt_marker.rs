@@ -54,17 +54,29 @@ impl HaltMarker {
                     .then_some(Self { addresses, reason: lines.next()?.to_owned() }),
             )
         };
-        let damaged = || Some(Self::for_good(format!("the file {CONFLICT} is damaged")));
+        let damaged = || {
+            Some(Self::for_good(format!(
+                "the file {CONFLICT} is damaged, or did not fit on the disk; to go on with this side, delete it or recover"
+            )))
+        };
         Ok(parse().unwrap_or_else(damaged))
     }
 
     /// Writes the file, durably.
     ///
     /// # Errors
-    /// The disk failed.
+    /// The disk failed or is full. A full one gets an empty file if that fits, which halts the member too.
     pub fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let text = format!("conflict 1 {incarnation:016x}\n{}\n{}\n", self.addresses.join(" "), self.reason);
-        datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], text.as_bytes())
+        let write = || datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], text.as_bytes());
+        let stored = datadir::using_ballast(disk, dir, write);
+        if stored.as_ref().is_err_and(|error| datadir::is_disk_full(error))
+            && Self::load(disk, dir, incarnation)?.is_none()
+            && !crate::mutant!("full-disk-forgets-halt")
+        {
+            datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], &[])?;
+        }
+        stored
     }
 
     /// Removes the file, durably.

@@ -5,6 +5,7 @@
 //! - [`replace`] changes a small file so that a crash leaves either the old or the new one.
 //! - [`remove`] is the only code that removes files. Its caller says what has their data now.
 
+mod full_disk;
 mod halt_marker;
 mod names;
 mod quarantine;
@@ -17,6 +18,7 @@ use std::io;
 use std::path::Path;
 
 use crate::disk::{Disk, OpenMode};
+pub(crate) use full_disk::{is_disk_full, using_ballast};
 pub use halt_marker::HaltMarker;
 pub use names::*;
 pub(crate) use quarantine::has_quarantine;

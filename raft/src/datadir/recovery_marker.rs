@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::remove::{self, Replacement};
-use super::{FORCED, FORCED_STAGED, replace};
+use super::{FORCED, FORCED_STAGED, replace, using_ballast};
 use crate::disk::{Disk, OpenMode};
 
 /// If the request has named a cluster, a line with its id follows.
@@ -51,7 +51,8 @@ impl RecoveryMarker {
     pub(crate) fn store(marker: Option<Self>, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk.create_dir_all(dir)?;
         if let Some(marker) = marker {
-            return replace(disk, dir, FORCED_STAGED, &[FORCED], marker.encode().as_bytes());
+            let write = || replace(disk, dir, FORCED_STAGED, &[FORCED], marker.encode().as_bytes());
+            return using_ballast(disk, dir, write);
         }
         remove::file(disk, &dir.join(FORCED), Replacement::NoData)?;
         disk.sync_dir(dir)

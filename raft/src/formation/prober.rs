@@ -7,6 +7,7 @@ use crate::core::NodeId;
 use crate::identity::Identity;
 use crate::lineage;
 use crate::net::SharedNet;
+use crate::snapshot::Origin;
 use crate::supervisor::decide::{Parent, ProbedPeer};
 use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
@@ -131,6 +132,14 @@ impl Prober {
                 _ if is_last => return Ok((ProbedPeer { is_old: true, ..peer }, context)),
                 _ => is_last = true,
             }
+        }
+    }
+
+    /// The backup with which the cluster at `address` has begun, if it answers and has one.
+    pub(crate) async fn origin(&self, address: &str) -> Option<Origin> {
+        match self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await {
+            Ok(Answer::Looked { record, .. }) => record?.origin,
+            _ => None,
         }
     }
 

@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 
 use super::Prober;
+use crate::clock::{self, Clock};
 use crate::core::LogId;
 use crate::identity::Identity;
+use crate::supervisor::CLOSE_PAUSE;
 use crate::transport::handshake::AcceptedNodes;
 use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::Tasks;
@@ -16,7 +18,7 @@ use crate::transport::support::Tasks;
 /// member, it says that this is about to recover its cluster.
 pub struct ProbeResponder {
     handshakes: Arc<IncomingHandshakes>,
-    last: Arc<Mutex<Option<LogId>>>,
+    accepted: Arc<Mutex<AcceptedNodes>>,
     _task: Tasks,
 }
 
@@ -31,28 +33,60 @@ impl ProbeResponder {
         identity: Identity,
         context: Bytes,
     ) -> io::Result<Self> {
+        Self::listen(prober, address, identity, context, AcceptedNodes::Listening { last: None }).await
+    }
+
+    async fn listen(
+        prober: &Prober,
+        address: &str,
+        identity: Identity,
+        context: Bytes,
+        accepted: AcceptedNodes,
+    ) -> io::Result<Self> {
         let mut listener = prober.net.listen(address).await?;
         let clock = Arc::clone(&prober.clock);
         let handshakes = Arc::new(IncomingHandshakes::new(clock, identity, context, &prober.options));
-        let (last, mut task) = (Arc::new(Mutex::new(None)), Tasks::default());
-        let shared = (Arc::clone(&handshakes), Arc::clone(&last));
+        let accepted = Arc::new(Mutex::new(accepted));
+        let shared = (Arc::clone(&handshakes), Arc::clone(&accepted));
+        let mut task = Tasks::default();
         task.spawn(async move {
             let mut tasks = Tasks::default();
             loop {
                 let connection = shared.0.next(listener.as_mut()).await;
-                let (handshakes, last) = shared.clone();
+                let (handshakes, accepted) = shared.clone();
                 tasks.spawn(async move {
-                    let last = *last.lock().unwrap_or_else(PoisonError::into_inner);
-                    handshakes.complete(connection, |_| AcceptedNodes::Listening { last }).await;
+                    let accepted = accepted.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                    handshakes.complete(connection, |_| accepted.clone()).await;
                 });
             }
         });
-        Ok(Self { handshakes, last, _task: task })
+        Ok(Self { handshakes, accepted, _task: task })
+    }
+
+    /// Answers for a member whose start waits for disk space. A recovery must not take it for lost. `None` if the address is in use:
+    /// the start reports that.
+    pub(crate) async fn while_disk_is_full(
+        prober: &Prober,
+        address: &str,
+        identity: Identity,
+        context: Bytes,
+    ) -> Option<Self> {
+        if !identity.log_created || crate::mutant!("full-start-silent") {
+            return None;
+        }
+        Self::listen(prober, address, identity, context, AcceptedNodes::WaitingForSpace).await.ok()
+    }
+
+    /// Returns when a node can listen at the address.
+    pub(crate) async fn close(self, clock: &dyn Clock) {
+        drop(self);
+        clock::sleep(clock, CLOSE_PAUSE).await;
     }
 
     /// Tells the others the last entry that the recovery would keep.
     pub fn claim(&self, last: LogId) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(last);
+        *self.accepted.lock().unwrap_or_else(PoisonError::into_inner) =
+            AcceptedNodes::Listening { last: Some(last) };
     }
 
     /// Changes what the others are told about this node.

@@ -26,7 +26,7 @@ use crate::identity::IdentityError;
 use crate::internal::start_when_space_allows;
 use crate::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use crate::state_machine::StateMachineError;
-use crate::supervisor::decide::{BootstrapIntent, Naming};
+use crate::supervisor::decide::{BootstrapIntent, LeftOut, Naming};
 use crate::supervisor::{
     self, Failure, HealingError, Intent, Leader, MemberDir, Members, PrepareError, Program, RestoreBackup,
     SelfHealing, StopCause, VoterTarget,
@@ -195,7 +195,7 @@ impl Service {
             has_started: Notify::new(),
             stop: Arc::default(),
         };
-        Ok((service, Intent { members, others, left_out: Vec::new(), recover: None }))
+        Ok((service, Intent { members, others, left_out: LeftOut::default(), recover: None }))
     }
 
     fn supervise(

@@ -24,7 +24,7 @@ use crate::recovery::plan::loses_log_end;
 use crate::recovery::{self, Base, Plan, Prepared, Progress, Recoverable, RecoveryError, Source, Survivor};
 use crate::snapshot::open_backup;
 use crate::state_machine::{Applied, StateMachine};
-use crate::supervisor::Preflight;
+use crate::supervisor::{Preflight, opponents};
 
 /// The time between two log lines of a long recovery.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -100,9 +100,11 @@ impl RawRecovery {
         let dirs: Vec<MachineDir> = std::iter::once(own.clone()).chain(others.into_iter().map(dir)).collect();
         // A node that runs has the port too, but the directory says more.
         let identify = move || {
-            recovery::identity_of(&own).and_then(|(identity, _)| recovery::lock(&own).map(|_| identity))
+            recovery::identity_of(&own).and_then(|(identity, _)| {
+                recovery::lock(&own).map(|_| (identity, opponents(&*disk, &own.path)))
+            })
         };
-        let identity = run_on(&*worker, identify).await.ok_or(RecoveryError::Panicked)??;
+        let (identity, opponents) = run_on(&*worker, identify).await.ok_or(RecoveryError::Panicked)??;
         let prober = Prober::new(Arc::clone(&clock), net, options.peer.clone());
         let responder = ProbeResponder::begin(&prober, &options.listen, identity, Bytes::new()).await;
         let responder =
@@ -119,7 +121,7 @@ impl RawRecovery {
             .ok_or(RecoveryError::Panicked)??;
         responder.claim(kept.plan().last);
         let others = options.members.iter().filter(|(id, _)| **id != options.core.id);
-        let addresses = others.map(|(_, member)| member.address.clone()).collect();
+        let addresses = others.map(|(_, member)| member.address.clone()).chain(opponents).collect();
         // The caller may have set the same seed before.
         let seed = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
         Ok(Self {

@@ -113,6 +113,9 @@ pub(crate) fn identity_of(dir: &impl Recoverable) -> Result<(Identity, ClusterRe
         Err(IdentityError::Damaged { .. }) => return Err(RecoveryError::NoIdentity { path }),
         identity => identity?,
     };
+    if identity.is_none() {
+        identity::refuse_orphans(&**dir.disk(), dir.path())?;
+    }
     if identity.as_ref().is_some_and(is_unstarted) {
         return Err(RecoveryError::Recovered { path });
     }

@@ -47,6 +47,7 @@ impl Supervisor {
         let mut discovery =
             Discovery { supervisor: self, listen: &options.listen, logged: None, has_list: false };
         let mut listen_failures = 0;
+        let mut was_backup_refused = false;
         loop {
             let role = discovery.first_role().await?;
             let error = tokio::select! {
@@ -66,9 +67,10 @@ impl Supervisor {
                     listen_failures += 1;
                     PAUSE
                 }
-                Some(error)
-                    if role.kind != Kind::Restored && error.start_error().is_some_and(is_wrong_role) =>
-                {
+                // With a backup, it looks only once more: the cluster may have begun with the same one.
+                Some(error) if role.kind == Kind::Restored && was_backup_refused => return Err(error),
+                Some(error) if error.start_error().is_some_and(is_wrong_role) => {
+                    was_backup_refused = role.kind == Kind::Restored;
                     tracing::debug!(%error, "this node looks for its cluster again");
                     PAUSE
                 }
@@ -131,12 +133,9 @@ impl Discovery<'_> {
                 }
                 supervisor.change_files(&step).await?;
                 if let Some(role) = self.role(&step, &view).await? {
-                    // A recovered member must serve alone, also if the option to restore was left on.
-                    let is_recovered =
-                        matches!(&view.own, LocalState::Member(member) if member.parent.is_some());
-                    supervisor.voter_target.reset(&view.list, self.restores_unforced() && !is_recovered);
-                    if responder.take().is_some() {
-                        clock::sleep(&*supervisor.clock, CLOSE_PAUSE).await;
+                    supervisor.set_voter_target(&step, &view).await?;
+                    if let Some(responder) = responder {
+                        responder.close(&*supervisor.clock).await;
                     }
                     return Ok(role);
                 }
@@ -311,6 +310,12 @@ impl Discovery<'_> {
         match step {
             Step::Exit => self.unlisted().to_string(),
             Step::Wait(why) => format!("{why}{silent}"),
+            _ if view.own == LocalState::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => {
+                String::from(
+                    "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
+                 To go on with the backup, stop the others and move their files elsewhere",
+                )
+            }
             Step::Form { .. } => {
                 format!(
                     "waiting until a cluster answers, or all listed members run and form a new one{silent}"
@@ -322,12 +327,6 @@ impl Discovery<'_> {
                  cluster must be recovered{silent}",
                 view.list.get(name).map_or("", String::as_str)
             ),
-            _ if view.own == LocalState::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => {
-                String::from(
-                    "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \
-                 To go on with the backup, stop the others and move their files elsewhere",
-                )
-            }
             _ if self.must_announce_cluster(view) => String::from(
                 "this node has restored a backup, but a cluster has answered or called since it started. If that cluster is gone \
                  for good, restart this node",

@@ -218,7 +218,19 @@ impl fmt::Display for RecoveryRefusal {
                 )
             }
             Self::Objection {
-                objection: objection @ (Objection::Majority { .. } | Objection::Led { .. }),
+                objection:
+                    objection
+                    @ (Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. }),
+                is_shared: true,
+                ..
+            } => write!(
+                f,
+                "{objection}; remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`"
+            ),
+            Self::Objection {
+                objection:
+                    objection
+                    @ (Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. }),
                 ..
             } => {
                 write!(

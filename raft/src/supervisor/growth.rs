@@ -8,23 +8,26 @@
 //!    [`RECOVERED_PATIENCE`], or a load balancer would keep clients from it for good.
 //! 2. **A member that is set to restore takes no writes meanwhile as the only voter.** If it lost its disk, it would restore the backup
 //!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered. The same holds
-//!    after a restore that has named only this member: the others may yet return with the old cluster.
+//!    after a restore that has named only this member: the others may yet return with the old cluster. No flag says that at the
+//!    next start, so the file `RESTORED` does.
 //!
-//! Any other single voter takes writes. After a recovery its disk is the only copy of all data anyway, and the others may never return.
+//! Any other single voter takes writes. The operator has made it the only member, by force, and the others may never return.
 //!
 //! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
-//! out of service. So nothing is stored, and nothing is agreed with other members.
+//! out of service. So nothing is agreed with other members.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::{PAUSE, Supervisor, lock};
+use super::{PAUSE, Supervisor, at, lock};
 use crate::address::overlap;
 use crate::clock;
 use crate::core::{Configuration, NodeId};
+use crate::datadir::remove::{self, Replacement};
+use crate::datadir::{self, RESTORED_ALONE};
 use crate::mutant;
-use crate::node::{Membership, RaftHandle};
-use crate::supervisor::decide::List;
+use crate::node::{Membership, RaftHandle, StartError};
+use crate::supervisor::decide::{Bootstrap, List, LocalState, Step, View};
 use crate::transport::Reach;
 
 /// The fewest voters of which one may fail.
@@ -32,6 +35,9 @@ const REDUNDANT_VOTERS: usize = 3;
 
 /// Several times as long as it takes to add a listed member that runs.
 const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
+
+/// How long a list must stay the same before it ends rule 2. A half-written one may name only this member.
+const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
 
 /// How many voters a member waits for. By default it waits for none, as without self-healing.
 #[derive(Debug, Default)]
@@ -61,7 +67,7 @@ impl VoterTarget {
     }
 
     /// Sets the target for a member that is about to start. An empty list could not be read.
-    pub(super) fn reset(&self, list: &List, restores: bool) {
+    fn reset(&self, list: &List, restores: bool) {
         let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
         *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), restores };
     }
@@ -99,9 +105,44 @@ fn has_live_joiner<R: Send + 'static>(raft: &RaftHandle<R>, configuration: &Conf
 }
 
 impl Supervisor {
+    /// Sets the target of the member that is about to start with this step.
+    pub(super) async fn set_voter_target(&self, step: &Step, view: &View) -> Result<(), StartError> {
+        let policy = self.life_cycle().options.founding;
+        let holds = match &view.own {
+            // A recovered member must serve alone, also if the option to restore was left on.
+            LocalState::Member(member) if member.parent.is_some() => false,
+            _ if policy == Bootstrap::Restore => true,
+            LocalState::Member(member) if member.has_founded_alone && !mutant!("restart-ends-hold") => {
+                self.on_disk(|disk, dir| disk.exists(&dir.join(RESTORED_ALONE)).map_err(at(dir))).await?
+            }
+            LocalState::Backup => {
+                let holds = policy == Bootstrap::AloneIfUnopposed && *step == Step::Form { is_alone: true };
+                self.record_hold(holds).await?;
+                holds
+            }
+            _ => false,
+        };
+        self.voter_target.reset(&view.list, holds);
+        Ok(())
+    }
+
+    async fn record_hold(&self, holds: bool) -> Result<(), StartError> {
+        self.on_disk(move |disk, dir| {
+            let path = dir.join(RESTORED_ALONE);
+            if holds {
+                datadir::stage(disk, &path, &[]).map_err(at(&path))?;
+            } else {
+                remove::file(disk, &path, Replacement::NoData).map_err(at(&path))?;
+            }
+            disk.sync_dir(dir).map_err(at(dir))
+        })
+        .await
+    }
+
     /// Makes the target follow the list, and returns when it is reached.
     pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
         let mut last_list = None;
+        let mut list_changed = self.clock.now();
         let mut has_warned = false;
         let mut rounds = 0_u64;
         let mut last_growth = self.clock.now();
@@ -115,20 +156,33 @@ impl Supervisor {
             if voters < wanted
                 && let Ok(list) = self.list().await
                 && list.contains_key(&self.name)
-                && last_list.replace(list.clone()).as_ref() == Some(&list)
             {
-                wanted = wanted_voters(&list, &membership.configuration);
-                self.voter_target.set(wanted);
+                let ends_hold = list.len() == 1 && self.voter_target.holds_writes(&membership.configuration);
+                let is_settled = self.clock.now().since(list_changed) >= LONE_LIST_PATIENCE
+                    || mutant!("cut-list-ends-hold");
+                if last_list.as_ref() != Some(&list) {
+                    last_list = Some(list);
+                    list_changed = self.clock.now();
+                } else if is_settled || !ends_hold {
+                    wanted = wanted_voters(&list, &membership.configuration);
+                    self.voter_target.set(wanted);
+                }
             }
             // The first round only reads the list.
             if votes && voters < wanted && rounds > 0 && !std::mem::replace(&mut has_warned, true) {
+                let holds = self.voter_target.holds_writes(&membership.configuration);
+                let hold = if holds { ", and takes no writes until two do" } else { "" };
                 tracing::warn!(
-                    "self-healing: this member is not ready until {wanted} members vote; start the other listed members, or take \
+                    "self-healing: this member is not ready until {wanted} members vote{hold}; start the other listed members, or take \
                      them off the list if they are gone for good. The list must be readable, and name this member"
                 );
             }
             rounds += 1;
             if votes && membership.committed && voters >= wanted {
+                let has_held = lock(&self.voter_target.0).restores;
+                if has_held && let Err(error) = self.record_hold(false).await {
+                    tracing::warn!("{error}");
+                }
                 return self.voter_target.set(0);
             }
             if !votes || !membership.committed || has_live_joiner(raft, &membership.configuration) {

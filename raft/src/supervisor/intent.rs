@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::decide::{BootstrapIntent, List};
+use super::decide::{BootstrapIntent, LeftOut, List};
 use super::error::ListError;
 use crate::datadir::RecoveryRequest;
 
@@ -19,8 +19,8 @@ pub struct Intent {
     pub members: Members,
     /// The addresses for peers at which the operator expects other members.
     pub others: Vec<String>,
-    /// The addresses of the listed members that a restore has left out. If a cluster answers there, the restored one does not begin.
-    pub left_out: Vec<String>,
+    /// The listed members that a restore has not named.
+    pub left_out: LeftOut,
     /// Makes the member the only voter of a new cluster, unless a majority of the old one is alive.
     pub recover: Option<RecoveryRequest>,
 }

@@ -55,7 +55,7 @@ pub(super) async fn settle(
 }
 
 /// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.
-pub(super) async fn find_cluster(own: &str, others: &[String], environment: &Environment) -> Option<String> {
+async fn find_cluster(own: &str, others: &[String], environment: &Environment) -> Option<String> {
     let options = PeerOptions { connect_timeout: PAUSE, handshake_timeout: PAUSE, ..PeerOptions::default() };
     let prober = Prober::new(Arc::clone(&environment.clock), Arc::clone(&environment.net), options);
     let answers = join_all(others.iter().map(|address| prober.find(address, own))).await;

@@ -15,6 +15,7 @@
 //! | `monitor` | notices a removal or a second cluster while the member runs |
 //! | `probe`, `containment` | what the others answer, and whether they have all writes of this disk |
 //! | `quarantine` | moves the files of a removed member aside |
+//! | `space_wait` | lets a marker or a quarantine wait for disk space |
 //! | `reconcile`, `growth` | with self-healing: the leader's changes of members, and readiness while the cluster is too small |
 //!
 //! # Self-healing
@@ -49,10 +50,12 @@ mod quarantine;
 mod reconcile;
 mod recover;
 mod run;
+mod space_wait;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use crate::blocking::{Worker, run_on};
@@ -62,22 +65,24 @@ use crate::disk::Disk;
 use crate::formation::Prober;
 use crate::identity::{self, Identity};
 use crate::node::{Environment, NodeOptions, StartError};
+use crate::snapshot::Origin;
 pub use containment::MemberDir;
 use decide::{Cause, LifeCycle, List, Naming, StartOptions, Step};
 pub use error::{Failure, HealingError, ListError, PrepareError, StartFailure};
 pub use growth::{VoterTarget, role_obstacle};
 pub use intent::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
-pub use preflight::Preflight;
+pub use preflight::{Preflight, opponents};
 pub use program::{Program, StopCause};
 pub use reconcile::{Leader, next_id};
 pub use recover::{PrepareRecovery, PreparedRecovery, Recoverer};
 pub use run::run;
+use space_wait::when_space_allows;
 
 /// The time between two rounds of probes, while the member does not run.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// How long a listener that was dropped gets to close its port.
-const CLOSE_PAUSE: Duration = Duration::from_millis(25);
+pub(crate) const CLOSE_PAUSE: Duration = Duration::from_millis(25);
 
 const PANICKED: &str = "a thread of the supervisor has panicked";
 
@@ -93,6 +98,10 @@ pub(crate) struct Supervisor {
     worker: Arc<dyn Worker>,
     prober: Prober,
     life_cycle: Mutex<LifeCycle>,
+    /// That of the restored backup, once it was needed. Computing it reads the whole file.
+    origin: OnceLock<Origin>,
+    /// Set if the process is asked to stop during a departure, which is not cancelled.
+    is_stopping: AtomicBool,
     pub(crate) restore: Option<RestoreBackup>,
     pub(crate) voter_target: Arc<VoterTarget>,
 }
@@ -123,6 +132,8 @@ impl Supervisor {
             tick: options.tick,
             election_timeout_ticks: options.core.election_timeout_ticks,
             worker: blocking.worker("healing"),
+            origin: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
             restore: None,
             voter_target: Arc::default(),
         }
@@ -144,6 +155,10 @@ impl Supervisor {
         lock(&self.life_cycle)
     }
 
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
     fn heals(&self) -> bool {
         self.life_cycle().options.heals
     }
@@ -155,16 +170,7 @@ impl Supervisor {
     async fn change_files(&self, step: &Step) -> Result<(), HealingError> {
         let path = self.dir.location().to_owned();
         match step {
-            Step::SetAside => {
-                crate::sometimes!("healing/set-aside");
-                let folder = self.on_disk(quarantine::begin).await?;
-                tracing::warn!(
-                    "{} was removed from the cluster, so it joins as a new member; the cluster has all of its writes, and its old \
-                     files are in {}: keep them until it votes again, unless it lacks the disk space to catch up",
-                    self.name,
-                    folder.display()
-                );
-            }
+            Step::SetAside => self.quarantine().await?,
             Step::Stop(conflict) if conflict.cause == Cause::NotWanted => {
                 return Err(HealingError::OtherCluster { path, reason: conflict.to_string() });
             }
@@ -173,8 +179,12 @@ impl Supervisor {
                 let marker =
                     HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
                 let incarnation = self.identity().await?.map_or(0, |it| it.incarnation);
-                let stored = marker.clone();
-                self.on_disk(move |disk, dir| stored.store(disk, dir, incarnation).map_err(at(dir))).await?;
+                let store = || {
+                    let marker = marker.clone();
+                    self.on_disk(move |disk, dir| marker.store(disk, dir, incarnation).map_err(at(dir)))
+                };
+                let purpose = format!("record why this member stops: {conflict}");
+                when_space_allows(&*self.clock, &path, &purpose, || self.is_stopping(), store).await?;
                 return Err(HealingError::Conflict { path, hold: marker });
             }
             Step::Stay | Step::Serve => match self.halt_marker().await? {
@@ -188,6 +198,36 @@ impl Supervisor {
             },
             _ => {}
         }
+        Ok(())
+    }
+
+    async fn quarantine(&self) -> Result<(), StartError> {
+        crate::sometimes!("healing/set-aside");
+        let begin = || {
+            self.on_disk(|disk, dir| {
+                let is_member = identity::load(disk, dir)?.is_some_and(|identity| identity.cluster.is_some());
+                Ok((quarantine::begin(disk, dir)?, is_member))
+            })
+        };
+        let (folder, is_member) = when_space_allows(
+            &*self.clock,
+            self.dir.location(),
+            "move old files aside",
+            || self.is_stopping(),
+            begin,
+        )
+        .await?;
+        let why = if is_member {
+            "was removed from the cluster"
+        } else {
+            "has the backup with which a cluster has begun"
+        };
+        tracing::warn!(
+            "{} {why}, so it joins as a new member; the cluster has all of its writes, and its old files are in {}: keep them \
+             until it votes again, unless it lacks the disk space to catch up",
+            self.name,
+            folder.display()
+        );
         Ok(())
     }
 

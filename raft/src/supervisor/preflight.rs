@@ -1,6 +1,7 @@
 //! The *pre-flight check*: probes the others before a member becomes the only one of a new cluster. `decide` has the rules.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use futures_util::future::join_all;
 
@@ -11,8 +12,10 @@ use super::decide::{
 };
 use crate::clock::{self, Clock};
 use crate::core::{Configuration, LogId, NodeId};
+use crate::datadir::HaltMarker;
+use crate::disk::Disk;
 use crate::formation::Prober;
-use crate::identity::Identity;
+use crate::identity::{self, Identity};
 
 /// A recovery that has yet to ask. It asks by address, because ids may have changed.
 pub struct Preflight {
@@ -81,6 +84,17 @@ impl Preflight {
                 _ => clock::sleep(clock, PAUSE).await,
             }
         }
+    }
+}
+
+/// Where the other side has answered, if the member in `dir` has halted. Neither its log nor its flags need have these addresses. Blocks.
+#[must_use]
+pub fn opponents(disk: &dyn Disk, dir: &Path) -> Vec<String> {
+    // The recovery reports files that cannot be read.
+    let Ok(Some(identity)) = identity::load(disk, dir) else { return Vec::new() };
+    match HaltMarker::load(disk, dir, identity.incarnation) {
+        Ok(Some(marker)) if !crate::mutant!("opponents-unprobed") => marker.addresses,
+        _ => Vec::new(),
     }
 }
 

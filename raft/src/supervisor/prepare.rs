@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::decide::{self, Bootstrap, BootstrapIntent, DiskState, LoneStart, StartOptions};
+use super::decide::{self, Bootstrap, BootstrapIntent, DiskState, LoneOrder, LoneStart, Stage, StartOptions};
 use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::Recoverer;
 use super::{Supervisor, manual_join, quarantine};
 use crate::datadir::RecoveryRequest;
-use crate::node::{Environment, NodeOptions};
+use crate::identity;
+use crate::node::{Environment, NodeOptions, StartError};
 
 /// Recovers if that is asked for, and makes `options` those of the first node.
 pub(super) async fn prepare<P: Program>(
@@ -19,10 +20,11 @@ pub(super) async fn prepare<P: Program>(
     program: &P,
 ) -> Result<Supervisor, PrepareError> {
     let dir = program.dir();
+    let others = [&intent.others[..], &intent.left_out.addresses].concat();
     let recoverer = Recoverer::new(
         Arc::clone(&dir),
         options.listen.clone(),
-        intent.others.clone(),
+        others.clone(),
         options.peer.clone(),
         environment,
         options.core.seed,
@@ -38,24 +40,8 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    refuse_beside_left_out(&intent, disk, options, environment).await?;
-    // A restore that names only this member has replaced its list, so it has nobody to bootstrap with.
-    let is_restored_alone =
-        matches!(intent.members, Members::ByAddress) && disk.has_backup && options.members.len() == 1;
-    if (is_restored_alone || intent.recover == Some(RecoveryRequest::Forced))
-        && let Some(is_alone) = begins_alone(disk, options, &recoverer).await?
-    {
+    if let Some(is_alone) = check_founders(&intent, disk, options, environment, &recoverer).await? {
         bootstrap = decide::after_lone_start(bootstrap, is_alone);
-        if is_alone {
-            options.join = false;
-            options.members.retain(|id, _| *id == options.core.id);
-        } else if is_restored_alone && !disk.is_member() {
-            return Err(PrepareError::NotAlone);
-        } else if intent.recover.is_some() {
-            tracing::warn!(
-                "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
-            );
-        }
     }
     let is_recovered = match &program.recovery() {
         Some(prepare) => {
@@ -75,28 +61,11 @@ pub(super) async fn prepare<P: Program>(
     }
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;
-    let supervisor = Supervisor::without_healing(&intent.others, P::NAMING, dir, options, environment);
+    let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }
     Ok(supervisor)
-}
-
-/// No later step probes the members that a restore has left out, and they may yet regain their majority.
-async fn refuse_beside_left_out(
-    intent: &Intent,
-    disk: DiskState,
-    options: &NodeOptions,
-    environment: &Environment,
-) -> Result<(), PrepareError> {
-    if !disk.is_member()
-        && intent.recover != Some(RecoveryRequest::Forced)
-        && let Some(own) = options.members.get(&options.core.id)
-        && let Some(address) = manual_join::find_cluster(&own.address, &intent.left_out, environment).await
-    {
-        return Err(PrepareError::ClusterExists { address });
-    }
-    Ok(())
 }
 
 async fn judge_flags(
@@ -123,15 +92,65 @@ async fn judge_flags(
     Ok(policy)
 }
 
+/// Probes the other members if a restore or a flag makes the founders fewer than the listed members. Returns what [`begins_alone`] does,
+/// and changes `options` to match.
+async fn check_founders(
+    intent: &Intent,
+    disk: DiskState,
+    options: &mut NodeOptions,
+    environment: &Environment,
+    recoverer: &Recoverer,
+) -> Result<Option<bool>, PrepareError> {
+    let is_forced = intent.recover == Some(RecoveryRequest::Forced);
+    let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
+    let order = decide::lone_order(disk, is_forced, lists_only_itself);
+    let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
+    let mut is_alone = None;
+    if order.is_some() {
+        is_alone = begins_alone(disk, options, environment, recoverer).await?;
+    }
+    let is_forced_alone = is_forced && is_alone == Some(true);
+    if let Some(peer) =
+        left_out.into_iter().find(|peer| intent.left_out.forbids_bootstrap(peer, is_forced_alone))
+    {
+        return Err(PrepareError::ClusterExists { address: peer.address });
+    }
+    if let Some((order, is_alone)) = order.zip(is_alone) {
+        match order {
+            _ if is_alone => {
+                options.join = false;
+                options.members.retain(|id, _| *id == options.core.id);
+            }
+            LoneOrder::OnlyFounder => return Err(PrepareError::NotAlone),
+            LoneOrder::Forced => tracing::warn!(
+                "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+            ),
+        }
+    }
+    Ok(is_alone)
+}
+
 /// Whether a member with a restored backup may begin alone, as it is told to. `None` if it has no such backup.
 async fn begins_alone(
     disk: DiskState,
     options: &NodeOptions,
+    environment: &Environment,
     recoverer: &Recoverer,
 ) -> Result<Option<bool>, PrepareError> {
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
         LoneStart::Needless => return Ok(None),
-        LoneStart::NoData => return Err(PrepareError::ForcedWithoutData { path: options.data_dir.clone() }),
+        LoneStart::NoData => {
+            if disk.stage == Stage::Blank {
+                // It may have data, and only lack its identity.
+                let files = Arc::clone(&environment.disk);
+                let path = options.data_dir.clone();
+                recoverer
+                    .on_worker(move || identity::refuse_orphans(&*files, &path))
+                    .await?
+                    .map_err(StartError::from)?;
+            }
+            return Err(PrepareError::ForcedWithoutData { path: options.data_dir.clone() });
+        }
         LoneStart::Decided { is_alone } => is_alone,
         LoneStart::AfterPreflight => recoverer.may_begin_alone().await?,
     };

@@ -17,6 +17,7 @@ use crate::clock::{self, BoxFuture};
 use crate::identity::Identity;
 use crate::lineage;
 use crate::node::StartError;
+use crate::node::start::origin;
 use crate::snapshot::{self, restore_dir};
 
 /// How long an ordinary restart waits for the others. The member probes again while it runs.
@@ -57,6 +58,11 @@ impl Supervisor {
                     self.compare_logs(member, peer).await?;
                 }
                 self.count_voters(member, &peers, &list).await;
+            }
+            if own == LocalState::Backup {
+                for peer in peers.iter_mut().filter(|peer| peer.cluster.is_some()) {
+                    peer.has_begun_with_own_backup = self.has_begun_with_backup(&peer.address, &list).await?;
+                }
             }
             Ok(View::new(own, list, peers))
         })
@@ -106,6 +112,22 @@ impl Supervisor {
             peer.has_other_history = fingerprints.contradicts(&peer.outline);
         }
         Ok(())
+    }
+
+    /// Whether the cluster at `address` has begun with the backup on this disk, and has no member here.
+    async fn has_begun_with_backup(&self, address: &str, list: &List) -> Result<bool, StartError> {
+        let found = self.prober.find(address, self.own_address(list)).await;
+        if !found.is_ok_and(|found| found.member.is_none() || crate::mutant!("rollback-joins")) {
+            return Ok(false);
+        }
+        let Some(its_origin) = self.prober.origin(address).await else { return Ok(false) };
+        if self.origin.get().is_none() {
+            let disk = Arc::clone(self.dir.shared_disk());
+            if let Some(origin) = self.on_disk(move |_, dir| origin::find(&disk, dir, false)).await? {
+                self.origin.get_or_init(|| origin);
+            }
+        }
+        Ok(self.origin.get() == Some(&its_origin))
     }
 
     /// A cluster that began with one member may have grown since. Beside another cluster, its size decides which of them halts.

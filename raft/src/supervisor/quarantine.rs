@@ -15,15 +15,15 @@ use crate::node::StartError;
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
-    let moved = disk.create_dir_all(&dir.join(QUARANTINE_BEGUN)).and_then(|()| move_files(disk, dir));
-    moved.map_err(|source| failure(dir, source))
+    let begin = || disk.create_dir_all(&dir.join(QUARANTINE_BEGUN)).and_then(|()| move_files(disk, dir));
+    datadir::using_ballast(disk, dir, begin).map_err(|source| failure(dir, source))
 }
 
 /// Does the rest of [`begin`], if that was interrupted.
 pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     let finish =
         || if disk.exists(&dir.join(QUARANTINE_BEGUN))? { move_files(disk, dir).map(drop) } else { Ok(()) };
-    finish().map_err(|source| failure(dir, source))
+    datadir::using_ballast(disk, dir, finish).map_err(|source| failure(dir, source))
 }
 
 fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {

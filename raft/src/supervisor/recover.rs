@@ -6,16 +6,17 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, AfterRefusal, DiskState, Stage, Verdict};
+use super::decide::{self, AfterRefusal, DiskState, ProbedPeer, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
-use super::{CLOSE_PAUSE, PANICKED, at};
+use super::{PANICKED, PAUSE, at, when_space_allows};
 use crate::blocking::{Worker, run_on};
 use crate::clock::{self, SharedClock};
-use crate::datadir::{self, RecoveryMarker, RecoveryRequest};
+use crate::datadir::{self, HaltMarker, RecoveryMarker, RecoveryRequest};
 use crate::formation::{NO_ID, ProbeResponder, Prober};
 use crate::identity::{self, ClusterId, Identity};
 use crate::node::{Environment, StartError};
@@ -25,6 +26,9 @@ use crate::transport::PeerOptions;
 use crate::wal::{self, WalIdentity};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time between two attempts on a full disk. Each one reads the member's files.
+const SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Rebuilds the state of a member, and changes none of its files. It is called on a worker.
 pub type PrepareRecovery =
@@ -133,7 +137,7 @@ impl Recoverer {
                 next_marker = marker;
             }
             (Verdict::Attempt, Some(identity)) => {
-                match Box::pin(self.attempt(identity, prepare, show)).await? {
+                match Box::pin(self.attempt_when_space_allows(identity, prepare, &show)).await? {
                     Attempt::Recovered => is_recovered = true,
                     Attempt::Refused(refusal) => {
                         match decide::after_refusal(request, refusal.is_shared(), marker) {
@@ -154,6 +158,28 @@ impl Recoverer {
         Ok(is_recovered)
     }
 
+    /// If this member ended for lack of space, the next one that is forced would recover without its writes.
+    async fn attempt_when_space_allows(
+        &self,
+        identity: Identity,
+        prepare: &PrepareRecovery,
+        show: &impl Fn(&dyn PreparedRecovery),
+    ) -> Result<Attempt, PrepareError> {
+        loop {
+            let error = match self.attempt(identity.clone(), prepare, show).await {
+                Err(PrepareError::Recovery(error)) if datadir::is_disk_full(&error) => error,
+                attempt => return attempt,
+            };
+            clock::sleep(&*self.clock, PAUSE).await;
+            let Some(responder) = self.respond_while_disk_is_full().await else {
+                return Err(PrepareError::Recovery(error));
+            };
+            tracing::error!("the recovery waits for disk space: {error}");
+            clock::sleep(&*self.clock, SPACE_PAUSE).await;
+            responder.close(&*self.clock).await;
+        }
+    }
+
     /// Recovers from this directory alone, or returns why not.
     async fn attempt(
         &self,
@@ -161,11 +187,18 @@ impl Recoverer {
         prepare: &PrepareRecovery,
         show: impl Fn(&dyn PreparedRecovery),
     ) -> Result<Attempt, PrepareError> {
-        // Reading the files takes long. Another member that is about to recover must find this one meanwhile.
-        let responder = self.respond(identity.clone(), Bytes::new()).await?;
+        // Reading the files takes long. Another member that is about to recover must find this one meanwhile. But
+        // without a log it cannot start, so the others must not count on it, unless it turns out that it can recover.
+        let mut responder = None;
+        if self.has_log(&identity).await? {
+            responder = Some(self.respond(identity.clone(), Bytes::new()).await?);
+        }
         let prepare = Arc::clone(prepare);
         let mut progress = self.progress();
-        let prepared = self.on_worker(move || prepare(&mut progress)).await?;
+        let dir = Arc::clone(&self.dir);
+        let read =
+            move || (prepare(&mut progress), preflight::opponents(&**dir.shared_disk(), dir.location()));
+        let (prepared, opponents) = self.on_worker(read).await?;
 
         // A member that cannot recover takes part too. It may be needed for the majority that makes another one's recovery needless.
         let preflight = match &prepared {
@@ -176,21 +209,23 @@ impl Recoverer {
             }
             Err(_) => Preflight::without_entries(&identity),
         };
-        // But without a log it cannot start either, so the others must not count on it.
         let can_recover = prepared.as_ref().is_ok_and(|recovery| !recovery.has_loss());
+        if can_recover && responder.is_none() {
+            responder = Some(self.respond(identity, Bytes::new()).await?);
+        }
         let mut objection = None;
-        if can_recover || self.has_log(&identity).await? {
+        if let Some(responder) = &responder {
             responder.claim(preflight.last_kept());
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
             );
-            objection = preflight.also_at(&self.others).run(&*self.clock, &self.prober).await;
+            objection =
+                preflight.also_at(&self.others).also_at(&opponents).run(&*self.clock, &self.prober).await;
         }
 
         let path = self.dir.location().to_owned();
         let attempt = match (objection, prepared) {
-            // Unless another member is about to recover, this error is what the operator must hear.
-            (None | Some((_, false)), Err(error)) => return Err(PrepareError::Recovery(error)),
+            (None, Err(error)) => return Err(PrepareError::Recovery(error)),
             (Some((objection, is_shared)), prepared) => {
                 if let Err(error) = &prepared {
                     tracing::warn!("this member cannot recover alone: {error}");
@@ -208,8 +243,9 @@ impl Recoverer {
                 Attempt::Recovered
             }
         };
-        drop(responder);
-        clock::sleep(&*self.clock, CLOSE_PAUSE).await;
+        if let Some(responder) = responder {
+            responder.close(&*self.clock).await;
+        }
         Ok(attempt)
     }
 
@@ -251,9 +287,14 @@ impl Recoverer {
         let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let responder = self.respond(empty, context.clone()).await?;
         let is_alone = preflight::may_begin_alone(&self.others, &context, &*self.clock, &self.prober).await;
-        drop(responder);
-        clock::sleep(&*self.clock, CLOSE_PAUSE).await;
+        responder.close(&*self.clock).await;
         Ok(is_alone)
+    }
+
+    /// The nodes that answer at these addresses.
+    pub(super) async fn probe(&self, addresses: &[String]) -> Vec<ProbedPeer> {
+        let answers = join_all(addresses.iter().map(|address| self.prober.look(address, None))).await;
+        answers.into_iter().flatten().map(|(peer, _)| peer).collect()
     }
 
     async fn respond(&self, identity: Identity, context: Bytes) -> Result<ProbeResponder, StartError> {
@@ -266,14 +307,44 @@ impl Recoverer {
         from: Option<RecoveryMarker>,
         to: Option<RecoveryMarker>,
     ) -> Result<(), PrepareError> {
-        if from != to {
+        if from == to {
+            return Ok(());
+        }
+        let store = || async {
             let dir = Arc::clone(&self.dir);
-            let stored = self
-                .on_worker(move || RecoveryMarker::store(to, &**dir.shared_disk(), dir.location()))
-                .await?;
-            stored.map_err(at(&self.dir.location().join(datadir::FORCED)))?;
+            let stored =
+                self.on_worker(move || RecoveryMarker::store(to, &**dir.shared_disk(), dir.location()));
+            stored.await?.map_err(at(&self.dir.location().join(datadir::FORCED)))
+        };
+        match store().await {
+            Err(error) if datadir::is_disk_full(&error) => {}
+            stored => return Ok(stored?),
+        }
+        let responder = self.respond_while_disk_is_full().await;
+        when_space_allows(
+            &*self.clock,
+            self.dir.location(),
+            "record the request to recover",
+            || false,
+            store,
+        )
+        .await?;
+        if let Some(responder) = responder {
+            responder.close(&*self.clock).await;
         }
         Ok(())
+    }
+
+    /// A member that has halted stays silent, or it would stop the other side.
+    async fn respond_while_disk_is_full(&self) -> Option<ProbeResponder> {
+        let dir = Arc::clone(&self.dir);
+        let load = move || {
+            let disk = &**dir.shared_disk();
+            let identity = identity::load(disk, dir.location()).ok()??;
+            HaltMarker::load(disk, dir.location(), identity.incarnation).ok()?.is_none().then_some(identity)
+        };
+        let identity = self.on_worker(load).await.ok()??;
+        ProbeResponder::while_disk_is_full(&self.prober, &self.listen, identity, Bytes::new()).await
     }
 
     fn progress(&self) -> impl FnMut(fmt::Arguments<'_>) + Send + use<> {

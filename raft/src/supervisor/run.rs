@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::Supervisor;
 use super::error::Failure;
@@ -47,8 +48,21 @@ pub async fn run<P: Program>(
             Ending::Stopped(reason) => return Ok(reason),
             Ending::Departs(departure) => departure,
         };
-        if !supervisor.depart(departure, raft, program.shut_down(node, StopCause::Departure)).await? {
+        let mut departing =
+            pin!(supervisor.depart(departure, raft, program.shut_down(node, StopCause::Departure)));
+        let starts_again = tokio::select! {
+            biased;
+            starts_again = &mut departing => starts_again?,
+            () = &mut stop => {
+                supervisor.is_stopping.store(true, Ordering::Relaxed);
+                departing.await?
+            }
+        };
+        if !starts_again {
             return Ok(Arc::new(StopReason::Removed));
+        }
+        if supervisor.is_stopping() {
+            return Ok(stopped_early());
         }
     }
 }

@@ -249,7 +249,9 @@ pub async fn find(
                 Ok(Found { by, member: member.max(found.ok().and_then(|before: Found| before.member)) })
             }
             Ok(_) => return Err("the program there does not answer as a member".to_owned()),
-            Err(DialError::Refused(Refusal::NotFormed)) => return Err("it is in no cluster yet".to_owned()),
+            Err(DialError::Refused(Refusal::NotFormed)) => {
+                return Err("it is in no cluster yet, or has not started".to_owned());
+            }
             Err(error) => return Err(error.to_string()),
         };
     }

@@ -23,7 +23,7 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::{Disk, SharedDisk};
 use raft::net::{BoxStream, Remote};
 use raft::node::{NodeOptions, StopReason};
-use raft::supervisor::decide::{Bootstrap, BootstrapIntent};
+use raft::supervisor::decide::{Bootstrap, BootstrapIntent, LeftOut};
 use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing, StopCause};
 use sim_engine::operator::small_node::{self, DATA_DIR};
 use sim_engine::operator::{Keys, Pods, Service, Volume, name};
@@ -200,12 +200,16 @@ impl Processes {
             };
             let mut others = it.list.clone();
             others.remove(&name);
+            let left_out = it.left_out.iter().map(|pod| format!("p{pod}:peer"));
             let healing = SelfHealing { name, list, bootstrap, cluster, restore };
             Intent {
                 members: if it.heals { Members::SelfHealing(healing) } else { Members::ByAddress },
                 others: others.into_values().collect(),
-                left_out: Vec::new(),
-                recover: it.is_forced.then_some(RecoveryRequest::Forced),
+                left_out: LeftOut { addresses: left_out.collect(), is_current: true },
+                recover: it
+                    .is_forced
+                    .then_some(RecoveryRequest::Forced)
+                    .or(it.recovers.map(RecoveryRequest::Of)),
             }
         })
     }
@@ -218,6 +222,7 @@ impl Processes {
             Some(identity) => options.core.id = identity.member,
             None => {
                 options.members = (1..).map(NodeId).zip(it.list.values().map(Member::at)).collect();
+                options.members.retain(|id, _| !it.left_out.contains(&(id.0 as usize - 1)));
                 options.core.id = NodeId(pod as u64 + 1);
                 options.join = it.founding.0 == Bootstrap::Never;
             }

@@ -6,8 +6,10 @@
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use raft::address::overlap;
 use raft::datadir;
 use raft::snapshot::{self, restore_dir};
+use raft::supervisor::decide::LeftOut;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, EtcdArgs};
@@ -83,19 +85,27 @@ impl EtcdArgs {
         let own = self.listed().unwrap_or_default();
         let restored =
             Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }.listed()?;
-        if self.initial_cluster_file.is_some() {
-            let left_out = own.iter().filter(|(name, _)| !restored.contains_key(*name));
-            self.left_out = left_out.map(|(_, urls)| urls.clone()).collect();
+        let is_only_one = members.count() == 1;
+        if is_only_one && heals {
+            // The listed members join it.
+            return Ok(());
         }
-        if members.count() == 1 {
-            // Its own flags know best how it is reached. With self-healing it begins alone, and the listed members join it.
-            if !heals {
-                let mut listed = own;
-                listed.remove(self.name());
-                self.former_peers = listed.into_values().collect();
-                self.initial_cluster = None;
-                self.initial_cluster_file = None;
-            }
+        let is_named =
+            |name: &str| if is_only_one { name == self.name() } else { restored.contains_key(name) };
+        // A restore may give a member another name.
+        let is_renamed = |urls: &str| !is_only_one && restored.values().any(|named| overlap(named, urls));
+        let left_out = own
+            .iter()
+            .filter(|(name, urls)| !is_named(name) && !is_renamed(urls))
+            .map(|(_, urls)| urls.clone());
+        self.left_out = LeftOut {
+            addresses: left_out.collect(),
+            is_current: heals || self.initial_cluster_file.is_some(),
+        };
+        if is_only_one {
+            // Its own flags know best how it is reached.
+            self.initial_cluster = None;
+            self.initial_cluster_file = None;
             return Ok(());
         }
         self.name = Some(members.name);

@@ -3,13 +3,14 @@
 //! The first start on a full disk frees the ballast. If another program takes that space too, a later start may be unable to open
 //! the store or the log. A start can be interrupted after any step, so it is simply repeated.
 
-use std::error::Error;
-use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{StartError, run_on, start};
 use crate::clock::sleep;
+use crate::datadir::is_disk_full;
+use crate::formation::{ProbeResponder, Prober};
+use crate::identity;
 use crate::node::handle::RaftHandle;
 use crate::node::options::{Environment, NodeOptions};
 use crate::state_machine::{StateMachine, StateMachineError};
@@ -33,13 +34,21 @@ where
     F: FnOnce() -> Result<S, StateMachineError> + Clone + Send + 'static,
 {
     let mut pauses = 1;
+    let mut has_listened = false;
     loop {
         let started = Box::pin(start(options.clone(), environment.clone(), open.clone())).await;
-        let is_full = started.as_ref().is_err_and(is_disk_full) && !crate::mutant!("start-fails-when-full");
+        // On a busy machine, the responder of the last attempt may not have closed its port yet.
+        if std::mem::take(&mut has_listened) && matches!(started, Err(StartError::Listen { .. })) {
+            sleep(&*environment.clock, PAUSE).await;
+            continue;
+        }
+        let is_full = started.as_ref().is_err_and(|error| is_disk_full(error))
+            && !crate::mutant!("start-fails-when-full");
         // Without a low limit, the operator has turned off all waiting for space.
         if !is_full || options.space.low_bytes == 0 {
             return started;
         }
+        let responder = Box::pin(respond(&options, &environment)).await;
         let free_before = free_bytes(&options, &environment).await;
         // The ballast has the size that a start can need. Under a quota, the disk may show more free space than that.
         let needed_bytes = options.space.ballast_bytes.max(options.wal.segment_bytes);
@@ -57,13 +66,20 @@ where
             }
         }
         pauses = (2 * pauses).min(PAUSES_MAX);
+        if let Some(responder) = responder {
+            has_listened = true;
+            responder.close(&*environment.clock).await;
+        }
     }
 }
 
-fn is_disk_full(error: &StartError) -> bool {
-    let causes = std::iter::successors(Some(error as &dyn Error), |&cause| cause.source());
-    let mut kinds = causes.filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
-    kinds.any(|kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+async fn respond(options: &NodeOptions, environment: &Environment) -> Option<ProbeResponder> {
+    let Environment { clock, net, disk, blocking, .. } = environment.clone();
+    let dir = options.data_dir.clone();
+    let identity = run_on(&blocking.worker("space"), move || identity::load(&*disk, &dir)).await.ok()??;
+    let prober = Prober::new(clock, net, options.peer.clone());
+    let context = options.members.get(&options.core.id)?.context.clone();
+    ProbeResponder::while_disk_is_full(&prober, &options.listen, identity, context).await
 }
 
 /// 0 if the disk cannot be measured.

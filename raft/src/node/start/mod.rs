@@ -16,7 +16,7 @@ mod formats;
 pub(crate) mod full_disk;
 mod lock;
 mod open;
-mod origin;
+pub(crate) mod origin;
 mod outdated;
 pub(crate) mod owner;
 mod regain;

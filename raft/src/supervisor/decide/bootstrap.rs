@@ -33,10 +33,13 @@ impl LifeCycle {
         }
     }
 
-    /// Joining would drop the backup, so that is left to the operator.
+    /// Joining would drop the backup, so that is left to the operator, unless the cluster has that backup.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
         self.has_met_claim |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
         self.remember_clusters(view);
+        if self.options.heals && has_cluster_begun_with_backup(view) {
+            return Step::SetAside;
+        }
         if !self.is_quiet() || self.is_backup_superseded(view) {
             return Step::Listen;
         }
@@ -107,6 +110,14 @@ impl LifeCycle {
             Bootstrap::WithAll | Bootstrap::Never => false,
         }
     }
+}
+
+/// The operator has restored one backup on several members, and another one has begun without this one. So this one joins it.
+///
+/// That does not hold if the cluster has a member here already. Then the operator may want to go back to the backup, and must hear that
+/// the cluster still runs.
+fn has_cluster_begun_with_backup(view: &View) -> bool {
+    view.sights.iter().any(|peer| peer.has_begun_with_own_backup) && !mutant!("late-restored-stays-out")
 }
 
 /// A silent node may have data that is newer than the backup.

@@ -2,7 +2,7 @@
 //!
 //! Flags stay in a unit file or a chart long after the day for which they were set. So none of them may harm a cluster that exists.
 
-use super::view::{Bootstrap, List};
+use super::view::{Bootstrap, List, ProbedPeer};
 use crate::mutant;
 
 /// What a data directory has when the process starts.
@@ -118,6 +118,54 @@ fn dead_end(intent: &BootstrapIntent, is_pinned: bool, has_backup: bool, list: &
             Some(DeadEnd::AloneWithBackups(advice.clone()))
         }
         _ => None,
+    }
+}
+
+/// The listed members that a restore has not named. The bootstrap does not ask them, and they may still have the old cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeftOut {
+    /// Their addresses for peers.
+    pub addresses: Vec<String>,
+    /// Whether the operator keeps that list up to date. etcd's flag only describes the day on which the member first started.
+    pub is_current: bool,
+}
+
+impl LeftOut {
+    /// Whom a start probes. Once it has announced itself, those that answer may have joined its own cluster.
+    pub(crate) fn to_probe(&self, disk: DiskState) -> &[String] {
+        if disk.stage == Stage::Blank && !mutant!("left-out-unprobed") { &self.addresses } else { &[] }
+    }
+
+    /// A restored cluster does not begin beside one that works. A member without a leader may yet regain its majority, but counts only
+    /// if the list is current: etcd's runbooks restore while such members still run. A forced start that has passed its own
+    /// pre-flight check goes on.
+    pub(crate) const fn forbids_bootstrap(&self, peer: &ProbedPeer, is_forced_alone: bool) -> bool {
+        !is_forced_alone && (peer.has_leader || (self.is_current && peer.cluster.is_some()))
+    }
+}
+
+/// How a start is told to be the only member of a new cluster. With self-healing, a restore says that as
+/// [`BootstrapIntent::RestoredAlone`], because the member then probes its list anyway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoneOrder {
+    /// `--force-new-cluster`. If that is refused, the member bootstraps with all listed ones.
+    Forced,
+    /// A restore has left it as the only founder. If that is refused, it has nobody to bootstrap with, and ends.
+    OnlyFounder,
+}
+
+/// `lists_only_itself`: it has etcd's flags without self-healing, and these name no other founder.
+pub(crate) const fn lone_order(
+    disk: DiskState,
+    is_forced: bool,
+    lists_only_itself: bool,
+) -> Option<LoneOrder> {
+    if lists_only_itself && disk.has_backup && !disk.is_member() {
+        Some(LoneOrder::OnlyFounder)
+    } else if is_forced {
+        Some(LoneOrder::Forced)
+    } else {
+        None
     }
 }
 

@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
-//! | a restored backup | `bootstrap`, `first_start` | It never joins. It bootstraps, unless it has restored by itself and a cluster has appeared. |
+//! | a restored backup | `bootstrap`, `first_start` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. Of several such members, the most up-to-date goes on. |
@@ -56,9 +56,10 @@ mod with_data;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BootstrapIntent, DeadEnd};
+pub use first_start::{BootstrapIntent, DeadEnd, LeftOut};
 pub(crate) use first_start::{
-    DiskState, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_start, manual_start,
+    DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
+    lone_start, manual_start,
 };
 pub use members::{Naming, Situation};
 pub(crate) use recovery_request::{AfterRefusal, REFUSALS_MAX, Verdict, after_refusal, judge_request};
@@ -82,6 +83,8 @@ pub struct LifeCycle {
     has_met_claim: bool,
     /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
     met: BTreeSet<NodeId>,
+    /// The same for the clusters from which this member's was recovered.
+    met_ancestors: BTreeSet<NodeId>,
 }
 
 impl LifeCycle {
@@ -95,6 +98,7 @@ impl LifeCycle {
             has_seen_cluster: false,
             has_met_claim: false,
             met: BTreeSet::new(),
+            met_ancestors: BTreeSet::new(),
         }
     }
 
@@ -210,6 +214,18 @@ mod tests {
         let claimant =
             ProbedPeer { is_recovering: true, ..ProbedPeer::new(String::new(), NodeId(1), Some(recovered)) };
         assert_eq!(step(own, &[claimant]), Step::Serve);
+    }
+
+    #[test]
+    fn a_second_recovery_is_refused_once_two_members_of_the_first_cluster_have_answered() {
+        let claim = RecoveryClaim { cluster: successor(7, 1), ..RecoveryClaim::default() };
+        let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+        let mut life_cycle = LifeCycle::new(options);
+        let steps = [2, 3].map(|id| {
+            let old = ProbedPeer::new("b".to_owned(), NodeId(id), Some(7));
+            life_cycle.step(&View::new(LocalState::Recovering(claim.clone()), list.clone(), vec![old]))
+        });
+        assert!(matches!(steps, [Step::Listen, Step::Refuse { is_shared: false, .. }]), "{steps:?}");
     }
 
     #[test]

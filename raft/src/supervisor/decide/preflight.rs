@@ -21,8 +21,12 @@ impl LifeCycle {
         self.has_met_claim |= !claimants.is_empty();
         self.met.retain(|_| !mutant!("recover-forgets"));
         self.met.extend(members.iter().map(|peer| peer.id));
+        self.met_ancestors.extend(ancestors(own, view).map(|peer| peer.id));
 
         if let Some(objection) = already_recovered(own, view) {
+            if is_successor_forced_too(own, view) {
+                return Step::Refuse { objection, is_shared: true };
+            }
             return self.refuse_or_linger(objection);
         }
         if let Some(objection) = self.living_majority(own) {
@@ -30,6 +34,9 @@ impl LifeCycle {
             if claimants.iter().any(|peer| peer.last.is_none()) {
                 self.rounds_waited = 0;
             }
+            return self.refuse_or_linger(objection);
+        }
+        if let Some(objection) = self.returned_ancestor() {
             return self.refuse_or_linger(objection);
         }
         if let Some(objection) = better_claimant(own, &claimants) {
@@ -60,16 +67,19 @@ impl LifeCycle {
         is_needless.then_some(Objection::Majority { members: living })
     }
 
+    /// This member was recovered before, and members of its old cluster have returned. They may not have elected a leader yet, and this
+    /// member does not know their configuration any more. So two of them count as a majority, which the recovery would stop.
+    fn returned_ancestor(&self) -> Option<Objection> {
+        let may_be_majority = self.met_ancestors.len() > 1 && !mutant!("leaderless-ancestors-ignored");
+        may_be_majority.then(|| Objection::OldCluster { members: self.met_ancestors.clone() })
+    }
+
     /// A member with a leader proves a majority, even one that this member cannot reach. That counts only in the last round, because
     /// a member still knows its leader for a moment after the majority is lost.
     ///
     /// The same holds for the cluster from which this member was recovered before. Its majority may have returned since.
     fn living_leader(&self, own: &RecoveryClaim, members: &[&ProbedPeer], view: &View) -> Option<Objection> {
-        let is_of_ancestor = |peer: &&ProbedPeer| {
-            peer.cluster.is_some_and(|its| supersedes(own.cluster, its)) && !mutant!("recover-ignores-parent")
-        };
-        let ancestors = view.sights.iter().filter(is_of_ancestor);
-        let led = members.iter().copied().chain(ancestors).find(|peer| peer.has_leader)?;
+        let led = members.iter().copied().chain(ancestors(own, view)).find(|peer| peer.has_leader)?;
         let counts = self.is_quiet() && !mutant!("recover-counts-ids");
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
     }
@@ -84,10 +94,22 @@ impl LifeCycle {
     }
 }
 
+/// The members of the clusters from which this member's was recovered.
+fn ancestors<'a>(own: &'a RecoveryClaim, view: &'a View) -> impl Iterator<Item = &'a ProbedPeer> {
+    view.sights.iter().filter(|peer| {
+        peer.cluster.is_some_and(|its| supersedes(own.cluster, its)) && !mutant!("recover-ignores-parent")
+    })
+}
+
 /// A second recovery of the same cluster would lack the writes since the first.
 fn already_recovered(own: &RecoveryClaim, view: &View) -> Option<Objection> {
     let successor = view.sights.iter().find(|peer| peer.replaces(own.cluster))?;
     Some(Objection::Recovered { member: successor.id, address: successor.address.clone() })
+}
+
+/// The other side of `returned_ancestor`: the recovered member may be refused, so this one must not exit.
+fn is_successor_forced_too(own: &RecoveryClaim, view: &View) -> bool {
+    view.sights.iter().filter(|peer| peer.replaces(own.cluster)).all(|peer| peer.is_recovering)
 }
 
 /// Of several claimants, the one with the most up-to-date log loses the fewest writes. The lower id breaks a tie.

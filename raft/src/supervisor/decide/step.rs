@@ -125,6 +125,11 @@ pub enum Objection {
         /// Its address.
         address: String,
     },
+    /// The cluster from which this one was recovered may have its majority again.
+    OldCluster {
+        /// Those of its members that answer.
+        members: BTreeSet<NodeId>,
+    },
 }
 
 impl fmt::Display for Objection {
@@ -133,6 +138,14 @@ impl fmt::Display for Objection {
             Self::Majority { members } => {
                 let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
                 write!(f, "members {} are there and are a majority", ids.join(", "))
+            }
+            Self::OldCluster { members } => {
+                let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
+                write!(
+                    f,
+                    "members {} of the cluster before the last recovery are there, and may be its majority",
+                    ids.join(", ")
+                )
             }
             Self::Led { member, address } => {
                 write!(f, "member {} at {address} has a leader, so a majority is there", member.0)

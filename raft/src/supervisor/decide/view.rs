@@ -222,6 +222,8 @@ pub struct ProbedPeer {
     pub has_other_history: bool,
     /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
     pub contains_own: bool,
+    /// Whether its cluster has begun with the backup of the node that probes, and has no member at that node's address.
+    pub(crate) has_begun_with_own_backup: bool,
     /// Whether it is about to recover its cluster, or to begin one alone from a backup.
     pub is_recovering: bool,
     /// The last entry that it would keep, once it knows that.
@@ -247,6 +249,7 @@ impl ProbedPeer {
             has_other_history: false,
             contains_own: false,
             is_recovering: false,
+            has_begun_with_own_backup: false,
             last: None,
         }
     }

@@ -56,6 +56,8 @@ pub(crate) enum AcceptedNodes {
     Founding,
     /// Before a node starts. If it is in a cluster, it is about to recover that, up to this entry.
     Listening { last: Option<LogId> },
+    /// While the start of a member waits for disk space.
+    WaitingForSpace,
     /// As a member of a cluster.
     Formed(Members),
 }
@@ -113,7 +115,7 @@ pub(crate) fn judge(
         return answer;
     }
     // A member that does not run yet fences nobody. Its pre-flight check may still find that the caller's cluster works.
-    if matches!(accepted_nodes, AcceptedNodes::Listening { .. }) {
+    if matches!(accepted_nodes, AcceptedNodes::Listening { .. } | AcceptedNodes::WaitingForSpace) {
         return Answer::Refuse(Refusal::NotFormed);
     }
     if let Some((ours, its)) = local.cluster.as_ref().zip(hello.cluster)

@@ -68,7 +68,9 @@ impl Refusal {
                 "{to} supports protocol versions {min} to {max}, but {from} does not: upgrade the older program"
             ),
             Self::NotFormed => {
-                format!("{to} is in no cluster yet: it joins when all listed members are reachable")
+                format!(
+                    "{to} is in no cluster yet, or has not started: it waits for all listed members, for disk space or for a recovery, as its log says"
+                )
             }
             Self::WrongCluster { cluster } => format!(
                 "{to} is in cluster {}, but {from} is not: one of them uses an address or data directory of \

@@ -7,7 +7,7 @@ use raft::core::{Change, Member, NodeId, RoleName};
 use raft::supervisor::decide::Bootstrap;
 use raft::supervisor::next_id;
 
-use super::{Operator, Service};
+use super::{Operator, PATIENCE_NS, Service};
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
@@ -88,6 +88,83 @@ impl<S: Service> Operator<'_, S> {
         self.settle().await?;
         (0..self.size).for_each(|pod| self.pods.configure(pod, |it| it.is_forced = false));
         self.remove_restore_option();
+        Ok(())
+    }
+
+    /// The later pods must join the first one. But a member that is restored again must not rejoin as if its restore had worked.
+    pub(super) async fn restore_in_turn(&mut self) -> Result<(), Failure> {
+        let saved = self.save_backup().await?;
+        self.lose_volumes(&saved);
+        for pod in self.shuffled() {
+            self.pods.configure(pod, |it| it.founding.0 = Bootstrap::AloneIfUnopposed);
+            self.start_restored(pod);
+            self.pass_up_to(3 * SECOND).await?;
+        }
+        self.settle().await?;
+
+        let pod = self.random.range(0..self.size);
+        self.wipe(&[pod]);
+        self.expect_restore_refused(&[pod]).await?;
+        self.wipe(&[pod]);
+        self.remove_restore_option();
+        Ok(())
+    }
+
+    pub(super) async fn restore_beside_cluster(&mut self) -> Result<(), Failure> {
+        self.save_backup().await?;
+        let order = self.shuffled();
+        let (named, left_out) = order.split_at(self.size / 2);
+        self.wipe(named);
+        self.wait_for_leader(left_out).await?;
+        if self.random.chance(400) {
+            return self.restore_while_cluster_is_down(named[0]).await;
+        }
+        for &pod in named {
+            self.pods.configure(pod, |it| it.heals = false);
+            self.pods.configure(pod, |it| it.left_out = left_out.to_vec());
+        }
+        // Without one of them, the others have no leader.
+        let (down, running) = left_out.split_at(self.random.range(0..2));
+        down.iter().for_each(|pod| self.pods.stop(*pod));
+        self.pass_up_to(3 * SECOND).await?;
+        self.expect_restore_refused(named).await?;
+        self.expect_undisturbed(running)?;
+        self.wipe(named);
+        named.iter().for_each(|pod| self.pods.configure(*pod, |it| it.left_out.clear()));
+        self.turn_healing_on();
+        Ok(())
+    }
+
+    /// A self-healing member begins alone then. It must acknowledge no write, because the others may return.
+    async fn restore_while_cluster_is_down(&self, pod: usize) -> Result<(), Failure> {
+        self.stop_all();
+        self.pods.allow_another_cluster();
+        self.pods.configure(pod, |it| it.founding.0 = Bootstrap::AloneIfUnopposed);
+        self.start_restored(pod);
+        self.wait("a restored member starts", || self.pods.raft(pod).is_some()).await?;
+        self.pass(2 * SECOND).await?;
+        self.pods.stop(pod);
+        self.pods.start(pod);
+        self.pass(PATIENCE_NS).await?;
+        self.wipe(&[pod]);
+        self.remove_restore_option();
+        Ok(())
+    }
+
+    fn start_restored(&self, pod: usize) {
+        self.pods.configure(pod, |it| it.restores_first = true);
+        self.pods.start(pod);
+    }
+
+    async fn expect_restore_refused(&self, pods: &[usize]) -> Result<(), Failure> {
+        self.pods.allow_exit("cluster");
+        pods.iter().for_each(|pod| self.start_restored(*pod));
+        self.pass(PATIENCE_NS).await?;
+        // A self-healing member may wait for the operator instead.
+        let hangs = |pod| self.pods.last_exit(pod).is_none() && !self.pods.configure(pod, |it| it.heals);
+        if pods.iter().any(|pod| self.pods.cluster(*pod).is_some() || hangs(*pod)) {
+            return Err(Failure::new("a restore beside its cluster is refused", self.describe()));
+        }
         Ok(())
     }
 }

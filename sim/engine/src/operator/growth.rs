@@ -3,7 +3,7 @@
 use raft::supervisor::decide::Bootstrap;
 
 use super::ledger::Keys;
-use super::{Operator, PATIENCE_NS, Service};
+use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND};
 
@@ -71,6 +71,12 @@ impl<S: Service> Operator<'_, S> {
         self.wait("a backup is restored", || self.pods.raft(restorer).is_some()).await?;
         self.cut_off(restorer, true);
         self.pass_up_to(PATIENCE_NS).await?;
+        if self.random.chance(500) {
+            // Its list is being rewritten.
+            self.pods.set_list(restorer, pods::list_of_only(restorer));
+            self.pass(PATIENCE_NS / 3).await?;
+            self.pods.set_list(restorer, pods::list(self.size));
+        }
         self.stop_all();
         self.wipe(&[restorer]);
         self.cut_off(restorer, false);

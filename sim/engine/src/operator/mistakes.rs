@@ -12,7 +12,7 @@ use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, RIVAL_NS_MAX, SECOND, SideRace, WATCH_NS};
 
 /// A part of the message of a member that asks for a decision.
-const CONFLICT: &str = "stops with its data in place";
+pub(super) const CONFLICT: &str = "stops with its data in place";
 
 const ADVICE_HELPS: &str = "following the advice helps";
 const UNDISTURBED: &str = "a cluster that works is not stopped by a smaller one";
@@ -55,7 +55,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// Waits until these pods all follow one of them.
-    async fn wait_for_leader(&self, pods: &[usize]) -> Result<(), Failure> {
+    pub(super) async fn wait_for_leader(&self, pods: &[usize]) -> Result<(), Failure> {
         let leader = |pod: &usize| self.pods.raft(*pod)?.leadership().borrow().leader;
         let is_one = |id| pods.iter().any(|pod| self.pods.raft(*pod).is_some_and(|raft| raft.id() == id));
         self.wait("a majority elects a leader", || pods.iter().all(|pod| leader(pod).is_some_and(is_one)))
@@ -74,7 +74,7 @@ impl<S: Service> Operator<'_, S> {
         self.pods.raft(pod)?.status().await
     }
 
-    fn expect_undisturbed(&self, pods: &[usize]) -> Result<(), Failure> {
+    pub(super) fn expect_undisturbed(&self, pods: &[usize]) -> Result<(), Failure> {
         match pods.iter().find(|pod| self.pods.hold(**pod).is_some() || self.pods.raft(**pod).is_none()) {
             Some(_) => Err(Failure::new(UNDISTURBED, self.describe())),
             None => Ok(()),
@@ -306,7 +306,7 @@ impl<S: Service> Operator<'_, S> {
     /// For a moment while nobody runs, or for long while the others call, or after it has seen one of them.
     pub(super) async fn short_list(&mut self) -> Result<(), Failure> {
         let &[empty, first, second] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
-        let (short, kind) = (pods::list(3).into_iter().skip(empty).take(1).collect(), self.random.below(3));
+        let (short, kind) = (pods::list_of_only(empty), self.random.below(3));
         self.wipe(&[empty]);
         if kind > 0 {
             self.pods.stop(first);
@@ -375,7 +375,7 @@ impl<S: Service> Operator<'_, S> {
         self.wipe(&[stray]);
         self.cut_off(stray, true);
         self.pods.set_apart(true);
-        self.pods.set_list(stray, pods::list(self.size).into_iter().skip(stray).take(1).collect());
+        self.pods.set_list(stray, pods::list_of_only(stray));
         self.pods.start(stray);
         self.wait("a single member forms a cluster", || self.pods.configure(stray, |it| it.is_ready)).await?;
         self.wait_for_leader(others).await?;
@@ -512,14 +512,24 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// A recovered member has halted beside the majority of its old cluster. Forcing it must not stop that majority either.
-    async fn force_again(&self, recovered: usize, majority: &[usize]) -> Result<(), Failure> {
-        self.pods.stop(recovered);
+    async fn force_again(&mut self, recovered: usize, majority: &[usize]) -> Result<(), Failure> {
+        let mut forced = vec![recovered];
+        match self.random.below(3) {
+            0 if S::HAS_FLAGS => forced.extend(majority),
+            // The first member of a cluster that has grown lists only itself.
+            1 if S::HAS_FLAGS => self.pods.set_list(recovered, pods::list_of_only(recovered)),
+            _ => {}
+        }
         self.pods.allow_exit("majority");
-        self.pods.configure(recovered, |it| it.is_forced = true);
-        self.pods.start(recovered);
+        forced.iter().for_each(|pod| self.pods.stop(*pod));
+        for &pod in &forced {
+            self.pods.configure(pod, |it| it.is_forced = true);
+            self.pods.start(pod);
+        }
         self.pass(PATIENCE_NS).await?;
         self.pods.stop(recovered);
-        self.pods.configure(recovered, |it| it.is_forced = false);
+        self.pods.set_list(recovered, pods::list(self.size));
+        forced.iter().for_each(|pod| self.pods.configure(*pod, |it| it.is_forced = false));
         self.pods.allow_exit(CONFLICT);
         self.expect_undisturbed(majority)
     }

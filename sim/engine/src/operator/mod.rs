@@ -11,6 +11,7 @@
 //! - A member is not removed while it answers, or while it is listed and has no successor.
 
 mod flags;
+mod full_disks;
 mod growth;
 mod ledger;
 mod mistakes;
@@ -137,9 +138,21 @@ impl<S: Service> Operator<'_, S> {
             Act::HurryNewCluster => self.hurry_new_cluster().await,
             Act::LoseRestorer => self.lose_restorer().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
-            Act::ReplaceByHand | Act::ForceRestored if !S::HAS_FLAGS => Ok(()),
+            Act::ReplaceByHand
+            | Act::ForceRestored
+            | Act::RestoreInTurn
+            | Act::RestoreBesideCluster
+            | Act::ForceBesideFullDisks
+                if !S::HAS_FLAGS =>
+            {
+                Ok(())
+            }
             Act::ReplaceByHand => self.replace_by_hand().await,
             Act::ForceRestored => self.force_restored().await,
+            Act::RestoreInTurn => self.restore_in_turn().await,
+            Act::RestoreBesideCluster => self.restore_beside_cluster().await,
+            Act::ForceBesideFullDisks => self.force_beside_full_disks().await,
+            Act::HaltOnFullDisks => self.halt_on_full_disks().await,
             Act::TakeOver | Act::PromoteStandby | Act::CutSites => {
                 unreachable!("{act:?} has clusters of its own")
             }

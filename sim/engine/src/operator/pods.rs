@@ -82,6 +82,10 @@ pub(super) fn list(count: usize) -> List {
     (0..count).map(|pod| (name(pod), format!("p{pod}:peer"))).collect()
 }
 
+pub(super) fn list_of_only(pod: usize) -> List {
+    list(pod + 1).into_iter().skip(pod).collect()
+}
+
 /// A disk, and the store that belongs to it.
 pub struct Volume<S: Service> {
     /// Tells it from all others but its copies.
@@ -132,6 +136,10 @@ pub struct Pod<S: Service> {
     /// The pod whose name it has.
     pub name: usize,
     pub is_forced: bool,
+    /// The cluster that `--recover` names.
+    pub recovers: Option<u128>,
+    /// The listed pods that its restore has not named.
+    pub left_out: Vec<usize>,
     /// Whether the operator restores the backup before its next start.
     pub restores_first: bool,
     /// Which cluster it may form, and to which one it is pinned.
@@ -222,6 +230,8 @@ impl<S: Service> Pods<S> {
             list: list(3),
             name,
             is_forced: false,
+            recovers: None,
+            left_out: Vec::new(),
             restores_first: false,
             founding: (Bootstrap::WithAll, None),
             heals: true,

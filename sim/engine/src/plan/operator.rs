@@ -75,6 +75,14 @@ pub enum Act {
     ReplaceByHand,
     /// Restores a backup on one pod or on all, and starts them with `--force-new-cluster`.
     ForceRestored,
+    /// Restores a backup on each pod as its only member, and starts them one by one. Then repeats that on one of them.
+    RestoreInTurn,
+    /// Restores a backup on some pods without self-healing, and leaves out the others, whose cluster works.
+    RestoreBesideCluster,
+    /// One member is asked to recover while the rest of its majority has full disks.
+    ForceBesideFullDisks,
+    /// Members with full disks meet a recovery that lacks their writes.
+    HaltOnFullDisks,
     /// A cluster takes over from another one at its addresses, and gives back, several times.
     TakeOver,
     /// Two sites are each other's standby in turn, until one is lost.
