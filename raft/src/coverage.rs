@@ -53,3 +53,18 @@ macro_rules! sometimes {
         }
     };
 }
+
+/// Logs an optional text for the simulator's reports. Unlike a coverage point, it attracts no faults. Other builds contain nothing of it.
+#[cfg(feature = "node")]
+macro_rules! explain {
+    ($target:literal, $text:expr) => {
+        #[cfg(madsim)]
+        if tracing::event_enabled!(target: $target, tracing::Level::DEBUG)
+            && let Some(text) = $text
+        {
+            tracing::debug!(target: $target, "{text}");
+        }
+    };
+}
+#[cfg(feature = "node")]
+pub(crate) use explain;

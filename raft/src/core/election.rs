@@ -201,6 +201,21 @@ impl Raft {
         }
     }
 
+    /// For the simulator's reports: the state in which this node answers `message`, if that asks for a pre-vote.
+    #[cfg(all(madsim, feature = "node"))]
+    pub(crate) fn describe_pre_vote(&self, message: &super::Message) -> Option<String> {
+        let MessageBody::PreVote { last, .. } = message.body else { return None };
+        Some(format!(
+            "is asked for a pre-vote by {} last={last} own_last={} hears_leader={} is_bound={} is_voter={} is_state_behind={}",
+            message.from,
+            self.log_to_match(),
+            self.hears_leader(),
+            self.shared.clock.is_bound(),
+            self.shared.is_voter(),
+            self.shared.is_state_behind()
+        ))
+    }
+
     /// Answers whether this node would vote for the sender. Changes neither its term nor its vote (§9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next_term: Term, last: LogId) {
         let is_kept = self.hears_leader() || self.shared.clock.is_bound();

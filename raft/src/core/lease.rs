@@ -68,6 +68,20 @@ impl Raft {
         leader.lease_ends_ns(&self.shared).is_some_and(|ends| now.is_some_and(|now| now < ends))
     }
 
+    /// For the simulator's reports: the lease that a read would rely on now, by this node's clock.
+    #[cfg(all(madsim, feature = "node"))]
+    pub(crate) fn describe_lease(&self) -> Option<String> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let (lease, _) = leader.lease_in_use(&self.shared)?;
+        let left_us = leader.lease_ends_ns(&self.shared)?.checked_sub(self.shared.clock.now_ns()?)? / 1_000;
+        let length_us = lease.relied_on_ns() / 1_000;
+        Some(format!(
+            "reads by a lease that began {} µs ago and ends in {left_us} µs; it relies on {length_us} µs of the promised {} ms",
+            length_us.saturating_sub(left_us),
+            lease.duration_ms
+        ))
+    }
+
     /// Records the promise that came with the answer to a round.
     pub(super) fn on_lease_promised(&mut self, from: NodeId, round: u64) {
         let Role::Leader(leader) = &mut self.role else { return };

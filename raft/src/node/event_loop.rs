@@ -404,6 +404,7 @@ impl<S: StateMachine> EventLoop<S> {
         self.observe_time();
         let reads = &mut self.pending.reads;
         let context = reads.begin(waiters);
+        crate::coverage::explain!("raft::core::lease", self.raft.describe_lease());
         if let Err(reason) = self.raft.read_index(context) {
             reads.fail(context, &reason);
         }
@@ -476,6 +477,10 @@ impl<S: StateMachine> EventLoop<S> {
         self.observe_time();
         self.recorder.received(&message);
         self.conflicts.inherited.received(&message.body);
+        crate::coverage::explain!("raft::core::election", self.raft.describe_pre_vote(&message));
+        if matches!(message.body, MessageBody::ReadIndex { .. }) {
+            crate::coverage::explain!("raft::core::lease", self.raft.describe_lease());
+        }
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%from, kind, %error, "rejected a message");
         }
