@@ -56,6 +56,21 @@ fn the_format_is_checked_before_the_content() {
 }
 
 #[test]
+fn impossible_settings_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("plan.json");
+    let error_after = |edit: fn(&mut Plan)| {
+        let mut plan = Plan::draw(2, Fixed::default());
+        edit(&mut plan);
+        plan.save(&path).unwrap();
+        Plan::load(&path).unwrap_err().to_string()
+    };
+    assert!(error_after(|plan| plan.scenario.network.buffer_bytes = 0).contains("buffer_bytes"));
+    assert!(error_after(|plan| plan.scenario.raft.heartbeat_ticks = 500).contains("heartbeat_ticks"));
+    assert!(error_after(|plan| plan.scenario.clocks[0].drift_ppm = 1_000_000).contains("drift_ppm"));
+}
+
+#[test]
 fn the_numbers_of_faults_must_differ() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("plan.json");

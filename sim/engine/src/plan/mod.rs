@@ -41,6 +41,8 @@ pub const FORMAT_WITH_CONSTANTS: u32 = 10;
 /// From this format on, the seed also decides the leader priorities.
 pub const FORMAT_WITH_PRIORITIES: u32 = 11;
 
+/// A clock that is slower stands still.
+const DRIFT_PPM_MAX: u64 = 999_999;
 const DAY_NS: u64 = 86_400_000_000_000;
 
 /// A simulated run as data.
@@ -191,17 +193,13 @@ impl Plan {
         std::fs::write(path, folded(&text) + "\n").map_err(|source| PlanError::File { path: shown, source })
     }
 
-    fn check(&self) -> Result<(), String> {
-        let (nodes, machines) = (self.scenario.nodes, self.scenario.machines());
-        if nodes == 0 || usize::from(machines) != self.scenario.clocks.len() {
-            return Err(format!("{machines} machines and {} clocks", self.scenario.clocks.len()));
-        }
-        let unknown = |id: &u8| *id == 0 || *id > machines;
+    /// Refuses settings with which no cluster can work.
+    fn check_settings(&self) -> Result<(), String> {
         if self.scenario.raft.tick_ns == 0 {
             return Err("tick_ns is 0".to_owned());
         }
-        if self.scenario.clocks.iter().any(|clock| clock.drift_ppm <= -1_000_000) {
-            return Err("a clock stands still or runs backward: its drift_ppm is -1000000 or less".to_owned());
+        if self.scenario.clocks.iter().any(|clock| clock.drift_ppm.unsigned_abs() > DRIFT_PPM_MAX) {
+            return Err(format!("the drift_ppm of a clock must be within ±{DRIFT_PPM_MAX}"));
         }
         if self.scenario.network.loss_per_mille >= 1_000 {
             return Err("the network loses every packet: loss_per_mille is 1000 or more".to_owned());
@@ -212,9 +210,28 @@ impl Plan {
         {
             return Err("a delay has a low_ns above its high_ns".to_owned());
         }
+        if self.scenario.network.buffer_bytes == 0 {
+            return Err("the network carries nothing: buffer_bytes is 0".to_owned());
+        }
+        if !(1..self.scenario.raft.election_ticks).contains(&self.scenario.raft.heartbeat_ticks) {
+            return Err("heartbeat_ticks must be at least 1, and less than election_ticks".to_owned());
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let (nodes, machines) = (self.scenario.nodes, self.scenario.machines());
+        if nodes == 0 || usize::from(machines) != self.scenario.clocks.len() {
+            return Err(format!("{machines} machines and {} clocks", self.scenario.clocks.len()));
+        }
+        let unknown = |id: &u8| *id == 0 || *id > machines;
+        self.check_settings()?;
         for ScheduledFault { number, at_ns, fault } in &self.faults {
             if *at_ns > DAY_NS || matches!(fault.effect(), Fault::AtStep { for_ns, .. } if *for_ns > DAY_NS) {
                 return Err(format!("fault {number} begins after more than a day, or lasts as long"));
+            }
+            if matches!(fault.effect(), Fault::ClockDrift { ppm, .. } if ppm.unsigned_abs() > DRIFT_PPM_MAX) {
+                return Err(format!("the ppm of fault {number} must be within ±{DRIFT_PPM_MAX}"));
             }
             if let Some(id) = fault.nodes().iter().find(|id| unknown(id)) {
                 return Err(format!("fault {number} names node {id} of {machines}"));

@@ -29,6 +29,18 @@ pub fn job_of(step: &str) -> &str {
     step.split_once('/').map_or(step, |(job, _)| job)
 }
 
+/// What a plan needs so that its nodes reach a step.
+pub(crate) fn needs(step: &str) -> &'static str {
+    match job_of(step) {
+        "range" | "range-stream" | "backup" | "etcd-backup" | "hash" | "lock" => {
+            "a format of 9 or more, and a seed that draws clients of etcd's API"
+        }
+        "compaction" => "a format of 9 or more, and a seed that draws automatic compaction",
+        "transfer" | "load" => "three nodes or more, and a retain_log_bytes of 0",
+        _ => "its job to run often: try fewer skips, a smaller checkpoint_bytes or another seed",
+    }
+}
+
 /// The events that a `SideRace` draws for a step. `None` for the steps that plans name.
 pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
     match job_of(step) {

@@ -101,7 +101,11 @@ impl Simulation {
         match hold {
             Some(hold) => self.compete(step, hold, &race.rivals, steps).await?,
             None => {
-                self.note(&format!("race: no node has reached the step {step} after {} skips", race.skips))
+                let needs = crate::plan::race::needs(step);
+                self.note(&format!(
+                    "race: no node has reached the step {step} after {} skips; it needs {needs}",
+                    race.skips
+                ))
             }
         }
         self.wait("all nodes run after a race", HEAL_NS_MAX, || all.iter().all(|it| self.runs(*it))).await?;

@@ -121,6 +121,11 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
         let page = if has_page { write_case(&run, sweep) } else { String::new() };
         bar.inc(1);
         print_run(sweep, &bar, &line, &page);
+        if let SeedOrPlan::Plan(path) = &run.source
+            && line.passed
+        {
+            bar.suspend(|| warnings::warn_of_missed_races(path, &line.report.pairs));
+        }
         sweep.failures_max.filter(|most| failed >= most.get())
     });
     bar.finish_and_clear();

@@ -1,11 +1,19 @@
 //! Names what a run would otherwise ignore in silence. These are no errors, because earlier releases have accepted them.
 
+use std::path::Path;
+
+use clap::ValueEnum as _;
 use serde_json::Value;
 
 use super::{Run, SeedOrPlan};
+use crate::check::coverage;
 use crate::cli::planted;
-use crate::plan::Plan;
-use crate::scenario::Fixed;
+use crate::plan::{Fault, Plan, ScheduledFault, race};
+use crate::report::Counts;
+use crate::scenario::{Fixed, Leases};
+
+/// The fields that a saved plan leaves out if they are empty or false.
+const OPTIONAL: [&str; 4] = [".races", ".operator", ".harsh", ".extreme"];
 
 /// Prints a line for each option, variable and field that has no effect on `run`, whose plan is `plan`.
 pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
@@ -27,8 +35,15 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
             ));
         }
     }
-    for fault in plan.faults.iter().filter(|fault| fault.at_ns > plan.scenario.chaos_ns) {
+    for fault in
+        plan.faults.iter().filter(|fault| fault.at_ns > plan.scenario.chaos_ns && !is_drawn(plan, fault))
+    {
         warn(&format!("fault {} begins after chaos_ns, and is ignored", fault.number));
+    }
+    for ScheduledFault { number, fault, .. } in &plan.faults {
+        if let Some(step) = unknown_step(fault) {
+            warn(&format!("fault {number} waits for the step {step:?}, which is no known coverage point"));
+        }
     }
     let written = std::fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     if let (Some(written), Ok(understood)) = (written, serde_json::to_value(plan)) {
@@ -38,12 +53,49 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
     }
 }
 
+/// Names the races of a plan that have tested nothing in a run that reached these `pairs`.
+pub(super) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
+    let Ok(plan) = Plan::load(path) else { return };
+    for race::Race { step, rivals, .. } in plan.races.iter().filter(|race| !race.rivals.is_empty()) {
+        if !rivals.iter().any(|rival| pairs.contains_key(&race::pair_name(step, *rival))) {
+            eprintln!(
+                "warning: {}: no event has raced with the step {step}, which needs {}",
+                path.display(),
+                race::needs(step)
+            );
+        }
+    }
+}
+
+/// Whether the plan's seed draws this fault and this `chaos_ns`. A drawn sequence of faults may reach past the end of the chaos.
+fn is_drawn(plan: &Plan, fault: &ScheduledFault) -> bool {
+    let scenario = &plan.scenario;
+    // A plan does not say with which options it was drawn.
+    Leases::value_variants().iter().any(|&leases| {
+        [None, Some(scenario.nodes.min(9))].into_iter().any(|nodes| {
+            let fixed =
+                Fixed { nodes, leases, store: scenario.store, harsh: scenario.harsh, ..Fixed::default() };
+            let drawn = Plan::draw(plan.seed, fixed);
+            drawn.scenario.chaos_ns == scenario.chaos_ns && drawn.faults.contains(fault)
+        })
+    })
+}
+
+/// A step that the fault waits for, if it looks like a coverage point but is none. There is no list of the other kinds of steps.
+fn unknown_step(fault: &Fault) -> Option<&str> {
+    let Fault::AfterStep { step, then } = fault else { return None };
+    let is_known = coverage::all().any(|known| known == step);
+    if step.contains('/') && !is_known { Some(step) } else { unknown_step(then) }
+}
+
 /// The paths of the fields that only `written` has.
 fn unknown_fields(written: &Value, understood: &Value, path: &str) -> Vec<String> {
+    let is_optional = OPTIONAL.iter().any(|name| path.ends_with(name));
     match written {
         // A plan is saved without the optional fields that have such values.
-        Value::Null | Value::Bool(false) => Vec::new(),
-        Value::Array(items) if items.is_empty() => Vec::new(),
+        Value::Null => Vec::new(),
+        Value::Bool(false) if is_optional => Vec::new(),
+        Value::Array(items) if is_optional && items.is_empty() => Vec::new(),
         _ if understood.is_null() => vec![path.to_owned()],
         Value::Object(fields) => fields
             .iter()
@@ -65,10 +117,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_misspelt_step_is_named() {
+        let after = |step: &str| Fault::AfterStep {
+            step: step.to_owned(),
+            then: Box::new(Fault::Lease { duration_ms: 0 }),
+        };
+        assert_eq!(unknown_step(&after("reads/by-laese")), Some("reads/by-laese"));
+        assert_eq!(unknown_step(&after("reads/by-lease")), None);
+        assert_eq!(unknown_step(&after("wrote a checkpoint")), None);
+    }
+
+    #[test]
     fn a_misspelt_field_is_named_at_any_depth() {
-        let written =
-            json!({ "faults": [{ "node": 1, "nod": 2 }], "races": [], "scenario": { "hrash": true } });
+        let written = json!({ "faults": [{ "node": 1, "nod": 2 }], "races": [], "racez": [], "scenario": { "hrash": true } });
         let understood = json!({ "faults": [{ "node": 1 }], "scenario": {} });
-        assert_eq!(unknown_fields(&written, &understood, ""), [".faults[0].nod", ".scenario.hrash"]);
+        assert_eq!(
+            unknown_fields(&written, &understood, ""),
+            [".faults[0].nod", ".racez", ".scenario.hrash"]
+        );
     }
 }
