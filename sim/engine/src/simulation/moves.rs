@@ -68,7 +68,8 @@ impl Simulation {
         (movers, stopped): (&[u8], &[u8]),
         members: &[u8],
     ) -> Result<(), Failure> {
-        self.note(&format!("stops {stopped:?}, and moves {movers:?}"));
+        let names = |nodes: &[u8]| nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join("+");
+        self.note(&format!("stops {}, and moves {} to another address", names(stopped), names(movers)));
         let listen = |node: u8| format!("n{node}:{}", 3000 + round);
         // If all move, the operator must tell them.
         let seeds: Vec<_> = members.iter().filter(|_| movers == members).map(|node| listen(*node)).collect();

@@ -76,9 +76,25 @@ pub fn check(
         return Ok(());
     }
     let holders: Vec<NodeId> = known.into_iter().filter(|(_, holds)| *holds).map(|(id, _)| id).collect();
-    let voters: Vec<_> = configurations.iter().map(|c| (&c.voters, &c.voters_outgoing)).collect();
+    let voters: Vec<_> = configurations.iter().map(voters_text).collect();
+    let holders = if holders.is_empty() {
+        "no disk".to_owned()
+    } else {
+        format!("the disks of only {}", names(&holders))
+    };
     Err(Failure::new(
         RULE,
-        format!("{entry} is committed, but only {holders:?} have it on disk, of the voters {voters:?}"),
+        format!("{entry} is committed, but is on {holders}; the voters are {}", voters.join(", or ")),
     ))
+}
+
+fn voters_text(Configuration { voters, voters_outgoing, .. }: &Configuration) -> String {
+    if voters_outgoing.is_empty() {
+        return names(voters);
+    }
+    format!("{} jointly with {}", names(voters), names(voters_outgoing))
+}
+
+fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    nodes.into_iter().map(NodeId::to_string).collect::<Vec<_>>().join("+")
 }
