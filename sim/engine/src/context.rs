@@ -97,6 +97,26 @@ impl RunContext {
         self.record(Source::Simulation, &Event::Note { text });
     }
 
+    /// Prints a remark if the run is being explained. It is no event of the trace.
+    pub fn log(&self, topic: &str, text: impl FnOnce() -> String) {
+        self.trace.log(self.time.now_ns(), Source::Simulation, topic, text);
+    }
+
+    /// Logs what read leases assume about the clocks, and how these run.
+    pub(crate) fn log_clocks(&self) {
+        let Some(lease) = self.scenario.lease else { return };
+        self.log("clocks", || {
+            let clocks = self.scenario.clocks.iter().zip(1..);
+            let drifts: Vec<_> =
+                clocks.map(|(clock, node)| format!("n{node} {:+}", clock.drift_ppm)).collect();
+            format!(
+                "read leases must bear a drift of {} ppm; the clocks begin with {}",
+                lease.drift_ppm,
+                drifts.join(", ")
+            )
+        });
+    }
+
     /// Adds an event to the trace.
     pub fn record(&self, source: Source, event: &Event<'_>) {
         self.trace.record(self.time.now_ns(), source, event);

@@ -65,7 +65,9 @@ impl StoreSteps<'_> {
         let Some(leader) = self.cluster.leader() else { return Ok(()) };
         let Some(&successor) = all.iter().find(|node| **node != leader) else { return Ok(()) };
         let transferred = async {
-            while client.transfer_leader(Some(NodeId(successor.into()))).await.is_err() {
+            while let Err(error) = client.transfer_leader(Some(NodeId(successor.into()))).await {
+                self.context
+                    .log("transfer", || format!("the leadership transfer to n{successor} fails: {error}"));
                 self.context.time.sleep(WATCH_NS).await;
             }
         };

@@ -205,3 +205,56 @@ fn a_failure_of_a_lease_shows_the_leader_that_ended_it() {
     assert_eq!(explained(&events, Site::on(3).lease(7)), expected);
     assert_eq!(explained(&events, Site::everywhere().revision(12)), expected);
 }
+
+/// The positions of the events that explain `failure`.
+fn selected(events: &[(&str, Fact, &str)], failure: &Failure) -> Vec<usize> {
+    let records = (0..).zip(events).map(|(at, (source, fact, text))| record(at, source, fact.clone(), text));
+    let timeline = Timeline::new(records.collect(), Some(failure));
+    Why::of(&timeline).causes.into_keys().filter(|at| *at < events.len()).collect()
+}
+
+fn logged(topic: &str) -> Fact {
+    Fact::Logged { topic: topic.to_owned() }
+}
+
+#[test]
+fn a_lease_is_followed_across_the_clusters_of_an_operator() {
+    let log = |text| ("sim", logged("kv::storage"), text);
+    let events = [
+        ("sim", Fact::Note, "the operator's step 1"),
+        log("old0 granted a lease lease=a"),
+        log("old0 granted a lease lease=ab"),
+        log("old0 was asked to renew a lease lease=a"),
+        log("new1 began to time leases term=2"),
+        log("new1 a lease expired lease=a"),
+    ];
+    let failure = Failure::new("no lease ends early", "one has").at(Site::everywhere().lease(10));
+    assert_eq!(selected(&events, &failure), [0, 1, 3, 4, 5]);
+}
+
+#[test]
+fn a_stale_read_shows_the_lease_of_the_deposed_leader_and_the_clocks() {
+    let events = [
+        ("sim", logged("clocks"), "the clocks drift"),
+        ("n1", Fact::Sent(message(2, "Heartbeat", 1, 1)), "round=4 lease"),
+        ("n2", Fact::Received(message(1, "Heartbeat", 1, 1)), "round=4 lease"),
+        ("n2", Fact::Sent(message(1, "HeartbeatResponse", 1, 2)), "round=4 leased"),
+        ("n1", Fact::Received(message(2, "HeartbeatResponse", 1, 2)), "round=4 leased"),
+        ("n2", role(RoleName::Leader), "becomes leader"),
+        ("n1", logged("raft::core::lease"), "answers a read"),
+        ("n2", logged("raft::core::lease"), "answers a read"),
+    ];
+    assert_eq!(selected(&events, &Failure::new("linearizability", "old")), [0, 1, 3, 4, 6]);
+}
+
+#[test]
+fn an_errand_shows_its_own_calls_and_the_warnings_of_its_node() {
+    let events = [
+        ("c1", Fact::Invoke { number: 7 }, "#7 get k2"),
+        ("c1", Fact::Note, "#7 on n3: the backup fails"),
+        ("c1", Fact::Note, "#70 on n5: watches"),
+        ("n3", logged("raft"), "warns in raft: busy"),
+        ("n5", logged("raft"), "warns in raft: removed"),
+    ];
+    assert_eq!(selected(&events, &Failure::new("liveness", "errand #7 waits")), [1, 3]);
+}

@@ -236,7 +236,9 @@ impl NodeObserver {
     /// Adds a violation to the trace, if this node's last report caused one.
     fn note_violation(&self) {
         if let Some(failure) = self.watch.context.invariants.take_new() {
-            self.watch.context.record(Source::Node(self.node), &Event::Violation { failure: &failure });
+            // A client or another node may have broken the rule since the last report.
+            let node = failure.node().unwrap_or(self.node);
+            self.watch.context.record(Source::Node(node), &Event::Violation { failure: &failure });
         }
     }
 }

@@ -24,6 +24,8 @@ use crate::explain::storage::PREFIX;
 use crate::explain::trace::{Event, Print, Source};
 
 const TARGET: &str = "kv::storage";
+/// The modules whose messages of all levels explain failures.
+const DETAILED: [&str; 3] = ["etcd::follow", "raft::machine", "raft::core"];
 
 thread_local! {
     /// The run and the node of each simulated process.
@@ -72,11 +74,11 @@ pub(crate) fn install(keeps_errors: bool, print: Print) {
     }
 }
 
-/// Whether a log message can help to explain a failure. Those about storage are in the trace already.
+/// Whether a log message can help to explain a failure.
 fn explains(metadata: &Metadata<'_>) -> bool {
     let target = metadata.target();
-    let is_detailed = ["etcd::follow", "raft::machine"].iter().any(|module| target.starts_with(module));
-    metadata.is_event() && target != TARGET && (*metadata.level() <= Level::INFO || is_detailed)
+    let is_detailed = DETAILED.iter().any(|module| target.starts_with(module));
+    metadata.is_event() && (target == TARGET || *metadata.level() <= Level::INFO || is_detailed)
 }
 
 /// Attributes the messages of a simulated process to `node`.
@@ -175,12 +177,17 @@ struct PrintedLog;
 impl<S: tracing::Subscriber> Layer<S> for PrintedLog {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
         let target = event.metadata().target();
+        // The storage events of the run's own nodes are in the trace already.
+        if target == TARGET && current_node().is_some() {
+            return;
+        }
         print_logged(target, || {
             let verb = if *event.metadata().level() <= Level::WARN { WARNS } else { "logs" };
             let mut text = format!("{verb} in {target}:");
             event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
                 let _ = match field.name() {
                     "message" => write!(text, " {value:?}"),
+                    "lease" => write!(text, " lease={value:x?}"),
                     name => write!(text, " {name}={value:?}"),
                 };
             });

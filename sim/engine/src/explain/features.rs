@@ -2,18 +2,14 @@
 //!
 //! Most of them are [logged](Fact::Logged): log messages and coverage points of the nodes, which a run prints only for this purpose.
 
-use std::collections::BTreeMap;
-
+use super::before::{Before, EVENTS_MAX, REPETITIONS_MAX, has_topic};
+use super::calls::Calls;
 use super::trace::{Fact, Record, Source};
-use super::{Site, Timeline, WARNS};
+use super::{Site, Timeline, WARNS, leases};
 use crate::report::{Failure, Witness};
 
-/// The most events that are selected for one feature. They are the last ones.
-const EVENTS_MAX: usize = 12;
-/// The same for the steps of an operator, whose clusters have no other events in the timeline.
+/// The most events that are selected for the steps of an operator, whose clusters have no other events in the timeline.
 const OPERATOR_EVENTS_MAX: usize = 60;
-/// How many events of one kind are selected.
-const REPETITIONS_MAX: usize = 3;
 
 /// For how long after a wrong call was sent the events of an operator's step are still selected.
 const CALL_NS: u64 = 3_000_000_000;
@@ -37,7 +33,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 8] = [
+const NOTES: [(&str, &[&str]); 9] = [
     (
         "lease",
         &[
@@ -60,6 +56,7 @@ const NOTES: [(&str, &[&str]); 8] = [
     ),
     ("damaged", &["damaged on the disk", "unreadable"]),
     ("moved", &[", and moves "]),
+    ("leadership", &["leadership transfer", "transfer the leadership"]),
     ("stranded", &["reset during a transfer"]),
     ("hash", &["gets the previous release", "gets the current release"]),
     ("recover", &["for a recovery", "recovers from", "the recovered cluster"]),
@@ -77,23 +74,7 @@ const OF_OPERATOR: &[&str] =
 pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -> Vec<usize> {
     let before = Before(&timeline.records[..violation]);
     if let Some(step) = before.0.iter().rposition(|record| record.text.starts_with(OPERATOR_STEP)) {
-        // A history is checked long after the call that went wrong.
-        let sent_ns = Site::all_of(failure).iter().find_map(|site| site.at_ns);
-        let until_ns = sent_ns.map_or(u64::MAX, |sent_ns| sent_ns + CALL_NS);
-        let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= until_ns)]);
-        let mut events = before.last_varied(OPERATOR_EVENTS_MAX, REPETITIONS_MAX, |it| {
-            (it.fact == Fact::Note && !it.text.starts_with("constant: ")) || has_topic(it, OF_OPERATOR)
-        });
-        events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
-        if failure.rule.contains("lease") {
-            events.extend(before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, OF_LEASES)));
-        }
-        // After a failure, the step stops all its machines.
-        let end_ns = timeline.records[violation].at_ns;
-        let is_teardown = |it: &Record| it.at_ns == end_ns && it.text.ends_with(" loses power");
-        events.retain(|at| *at > step && !is_teardown(&before.0[*at]));
-        events.push(step);
-        return events;
+        return of_operator(timeline, step, violation, failure);
     }
     let sites = Site::all_of(failure);
     let on_sites = sites.iter().filter_map(|site| site.node);
@@ -101,7 +82,9 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
         Witness::Node { node } | Witness::Snapshot { node } => Some(*node),
         _ => None,
     });
-    let nodes: Vec<Source> = on_sites.chain(witnesses).map(Source::Node).collect();
+    let mut nodes: Vec<Source> = on_sites.chain(witnesses).map(Source::Node).collect();
+    let calls = Calls::named_in(&failure.detail, before);
+    nodes.extend(calls.as_ref().map(|calls| calls.node));
     let is_involved = |record: &Record| nodes.is_empty() || nodes.contains(&record.source);
 
     let mut events = before.last_race();
@@ -133,13 +116,12 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
             }),
         );
     }
-    if let Some(call) = failure.detail.split_once("call #").and_then(|(_, rest)| rest.split(' ').next()) {
-        let start = format!("#{call} ");
-        events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(&start)));
+    events.extend(calls.into_iter().flat_map(|calls| calls.events));
+    if is_leaderless(failure) {
+        events.extend(failed_elections(timeline, before));
     }
-    if failure.detail.contains("no healed node leads") {
-        let is_of_election = |it: &Record| it.fact.role().is_some() || it.text.contains("accepts snapshot");
-        events.extend(before.last_varied(EVENTS_MAX, REPETITIONS_MAX, is_of_election));
+    if mentions("read") || mentions("linearizab") {
+        events.extend(leases::stale_read(timeline, violation));
     }
     if failure.rule.contains("read") {
         events.extend(before.last(EVENTS_MAX, |it| is_involved(it) && confirms_read(&it.fact)));
@@ -150,31 +132,53 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     events
 }
 
-struct Before<'a>(&'a [Record]);
+/// The same for the step of an operator that began with the event `step`.
+fn of_operator(timeline: &Timeline, step: usize, violation: usize, failure: &Failure) -> Vec<usize> {
+    let before = Before(&timeline.records[..violation]);
+    // A history is checked long after the call that went wrong.
+    let sent_ns = Site::all_of(failure).iter().find_map(|site| site.at_ns);
+    let until_ns = sent_ns.map_or(u64::MAX, |sent_ns| sent_ns + CALL_NS);
+    let before = Before(&before.0[..before.0.partition_point(|record| record.at_ns <= until_ns)]);
+    let lease = Site::all_of(failure).iter().find_map(|site| site.lease);
+    let count = if lease.is_some() { 2 * EVENTS_MAX } else { OPERATOR_EVENTS_MAX };
+    let mut events = before.last_varied(count, REPETITIONS_MAX, |it| {
+        (it.fact == Fact::Note && !it.text.starts_with("constant: ")) || has_topic(it, OF_OPERATOR)
+    });
+    events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
+    if let Some(lease) = lease {
+        events.extend(leases::across_clusters(before, lease));
+    } else if failure.rule.contains("lease") {
+        events.extend(before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, OF_LEASES)));
+    }
+    // After a failure, the step stops all its machines.
+    let end_ns = timeline.records[violation].at_ns;
+    let is_teardown = |it: &Record| it.at_ns == end_ns && it.text.ends_with(" loses power");
+    events.retain(|at| *at > step && !is_teardown(&before.0[*at]));
+    events.push(step);
+    events
+}
+
+/// Whether the failure is that no node wins an election.
+pub(super) fn is_leaderless(failure: &Failure) -> bool {
+    failure.detail.contains("no healed node leads")
+}
+
+/// For each node: its last start, snapshot and configuration, its last attempt to be elected, and its last answers to candidates.
+fn failed_elections(timeline: &Timeline, before: Before<'_>) -> Vec<usize> {
+    let mut events = Vec::new();
+    for node in timeline.sources().filter(|source| matches!(source, Source::Node(_))) {
+        for words in ["ready, ", "accepts snapshot", "loaded a snapshot", "uses the configuration"] {
+            events.extend(before.last(1, |it| it.source == node && it.text.contains(words)));
+        }
+        events.extend(before.last(2, |it| it.source == node && it.fact.role().is_some()));
+        events.extend(before.last(2, |it| it.source == node && has_topic(it, &["raft::core::election"])));
+        let is_answer = |fact: &Fact| matches!(fact, Fact::Sent(it) if it.kind.ends_with("VoteResponse"));
+        events.extend(before.last(2, |it| it.source == node && is_answer(&it.fact)));
+    }
+    events
+}
 
 impl Before<'_> {
-    fn last(&self, count: usize, is: impl Fn(&Record) -> bool) -> Vec<usize> {
-        (0..self.0.len()).rev().filter(|at| is(&self.0[*at])).take(count).collect()
-    }
-
-    /// The same with at most so many `repetitions` of each kind. A node that tries something again and again would crowd out all other events.
-    fn last_varied(&self, count: usize, repetitions: usize, is: impl Fn(&Record) -> bool) -> Vec<usize> {
-        let mut events = self.last(usize::MAX, is);
-        // Texts that differ only in their numbers count as equal, but not the hosts at their starts.
-        let kind = |text: &str| {
-            let (first_word, rest) = text.split_once(' ').unwrap_or((text, ""));
-            first_word.to_owned() + &rest.replace(|it: char| it.is_ascii_digit(), "")
-        };
-        let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-        events.retain(|at| {
-            let times = seen.entry(kind(&self.0[*at].text)).or_default();
-            *times += 1;
-            *times <= repetitions
-        });
-        events.truncate(count);
-        events
-    }
-
     /// The hold of the last race, and the events that completed during it.
     fn last_race(&self) -> Vec<usize> {
         let mut events =
@@ -188,10 +192,6 @@ impl Before<'_> {
 
 fn is_warning(record: &Record) -> bool {
     matches!(record.fact, Fact::Logged { .. }) && record.text.contains(&format!("{WARNS} in "))
-}
-
-fn has_topic(record: &Record, topics: &[&str]) -> bool {
-    matches!(&record.fact, Fact::Logged { topic } if topics.iter().any(|start| topic.starts_with(start)))
 }
 
 /// A follower asks the leader for a read index, and a leader confirms one with a round of heartbeats.

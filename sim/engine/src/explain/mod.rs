@@ -4,8 +4,11 @@
 //! A run prints its events as data ([`Record`]). A [`Timeline`] contains all of them, and connects the two ends of each
 //! message. [`why`] selects the events that matter, and [`page`] shows them.
 
+mod before;
+mod calls;
 mod difference;
 mod features;
+mod leases;
 mod links;
 pub mod page;
 mod site;

@@ -90,6 +90,16 @@ impl fmt::Display for Site {
 }
 
 impl Failure {
+    /// The node at fault, if a site or a witness names it.
+    #[cfg(madsim)]
+    pub(crate) fn node(&self) -> Option<u8> {
+        let witness = self.witnesses.iter().find_map(|witness| match witness {
+            crate::report::Witness::Node { node } => Some(*node),
+            _ => None,
+        });
+        Site::all_of(self).iter().find_map(|site| site.node).or(witness)
+    }
+
     /// Adds a site to the message. A failure can have several.
     #[expect(clippy::needless_pass_by_value, reason = "callers build it in place")]
     pub fn at(mut self, site: Site) -> Self {

@@ -31,6 +31,8 @@ impl Why {
     pub fn of(timeline: &Timeline) -> Self {
         let Some((violation, failure)) = timeline.violation() else { return Self::default() };
         let mut why = match &Site::all_of(failure)[..] {
+            // The causes of a node's last event would lead to the last election that succeeded.
+            [] if features::is_leaderless(failure) => Self::of_sites(timeline, violation, &[]),
             [] => Self::of_witnesses(timeline, violation),
             sites => Self::of_sites(timeline, violation, sites),
         };

@@ -281,6 +281,7 @@ impl Simulation {
             return steps(Stage::Operator, self, &BTreeSet::new()).await;
         }
         self.phase("form");
+        self.context.log_clocks();
         self.cluster.nodes().into_iter().for_each(|node| self.cluster.start(node));
         if !plan.scenario.chaos_from_birth {
             self.wait("the cluster forms and elects a leader", FORM_NS_MAX, || {

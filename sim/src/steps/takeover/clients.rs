@@ -171,7 +171,7 @@ impl Client {
             return Ok(());
         };
         let (id, key) = (granted.id, Bytes::from(format!("l0/{:x}", self.random.next_u64())));
-        self.ledger.lock().promised(&key, sent_ns + ttl * SECOND)?;
+        self.ledger.lock().promised(&key, id, sent_ns + ttl * SECOND)?;
         // These lie between the keys of other leases, so that their deletion is no range.
         let more = (1..*self.random.pick(&[1, 1, 24])).map(|number| put(format!("l{number}/{id}"), "", id));
         let txn = pb::TxnRequest {
@@ -196,7 +196,7 @@ impl Client {
             };
             match self.call(renewal).await {
                 Ok(Some(answer)) if answer.ttl > 0 => {
-                    self.ledger.lock().promised(&key, sent_ns + ttl * SECOND)?
+                    self.ledger.lock().promised(&key, id, sent_ns + ttl * SECOND)?
                 }
                 Ok(Some(_)) => return self.ledger.lock().lease_ended(&key, self.now_ns()),
                 _ => {}

@@ -7,6 +7,7 @@ use etcd::proto::etcdserverpb::lease_client::LeaseClient;
 
 use super::ledger::LEASES;
 use super::{Operator, SUCCEEDS};
+use crate::explain::Site;
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::SECOND;
@@ -52,7 +53,8 @@ impl Operator {
             ttl => Err(Failure::new(
                 LEASES,
                 format!("lease {id:x} has no keys, and lives {ttl} s instead of {SECOND_TTL} s"),
-            )),
+            )
+            .at(Site::everywhere().lease(id.cast_unsigned()))),
         }
     }
 }

@@ -20,6 +20,14 @@ const CHECK_STEPS_MAX: u64 = 10_000_000;
 /// The keys that a revision has changed, each with its new value or `None`.
 type Changes = Vec<(Bytes, Option<Bytes>)>;
 
+struct Lease {
+    id: i64,
+    /// Until when it was promised.
+    until_ns: u64,
+    /// When it was first seen to be gone.
+    ended_ns: Option<u64>,
+}
+
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) history: History,
@@ -31,8 +39,8 @@ pub(super) struct Ledger {
     pub(super) compacted: i64,
     /// The highest revision that a client has seen.
     pub(super) newest: i64,
-    /// For the key of each lease: until when it was promised, and when it was first seen to be gone.
-    leases: BTreeMap<Bytes, (u64, Option<u64>)>,
+    /// The leases, each by its first key.
+    leases: BTreeMap<Bytes, Lease>,
     /// The revision that has created the key that is never deleted.
     pub(super) lasting_since: Option<i64>,
 }
@@ -78,14 +86,14 @@ impl Ledger {
         Ok(())
     }
 
-    pub(super) fn promised(&mut self, key: &Bytes, until_ns: u64) -> Result<(), Failure> {
-        let lease = self.leases.entry(key.clone()).or_default();
-        lease.0 = lease.0.max(until_ns);
-        lease.1.map_or(Ok(()), |ended_ns| self.lease_ended(key, ended_ns))
+    pub(super) fn promised(&mut self, key: &Bytes, id: i64, until_ns: u64) -> Result<(), Failure> {
+        let lease = self.leases.entry(key.clone()).or_insert(Lease { id, until_ns, ended_ns: None });
+        lease.until_ns = lease.until_ns.max(until_ns);
+        lease.ended_ns.map_or(Ok(()), |ended_ns| self.lease_ended(key, ended_ns))
     }
 
     pub(super) fn lease_ended(&mut self, key: &Bytes, now_ns: u64) -> Result<(), Failure> {
-        let Some((until_ns, ended_ns)) = self.leases.get_mut(key) else { return Ok(()) };
+        let Some(Lease { id, until_ns, ended_ns }) = self.leases.get_mut(key) else { return Ok(()) };
         match until_ns.checked_sub(*ended_ns.get_or_insert(now_ns)) {
             Some(early_ns @ 1..) => Err(Failure::new(
                 LEASES,
@@ -94,7 +102,7 @@ impl Ledger {
                     early_ns / 1_000_000,
                     *until_ns as f64 / 1e9
                 ),
-            )),
+            ).at(Site::everywhere().lease(id.cast_unsigned()))),
             _ => Ok(()),
         }
     }

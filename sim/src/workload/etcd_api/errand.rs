@@ -16,7 +16,6 @@ use crate::context::RunContext;
 use crate::explain::Site;
 use crate::explain::trace::{Event, Source};
 use crate::random::Random;
-use crate::report::Witness;
 use crate::workload::grpc::{self, Channel};
 use crate::workload::model::{Difference, Model, Replay};
 use crate::workload::view::KvView;
@@ -206,12 +205,7 @@ impl Errand {
 
     fn report(&self, rule: &str, difference: Difference, site: Site) {
         let (number, site) = (self.number, site.time(self.now_ns()));
-        self.context().invariants.fail(
-            difference
-                .of(format_args!("#{number}"))
-                .failure(rule, site)
-                .seen_in([Witness::Operation { number }]),
-        );
+        self.context().invariants.fail(difference.of(format_args!("errand #{number}")).failure(rule, site));
     }
 
     pub(super) fn fail(&self, rule: &'static str, text: &str) {

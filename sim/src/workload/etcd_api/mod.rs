@@ -205,6 +205,8 @@ impl EtcdClients {
     pub fn waits_for(&self) -> Option<(&'static str, String)> {
         let state = self.shared.state.lock();
         let streams = state.waiting.values().fold(String::new(), |text, line| text + "\n  " + line);
-        Some(("a client of etcd's API gets no answer", format!("a client waits for {}{streams}", state.step)))
+        // A report follows the first errand that is named.
+        let details = if streams.is_empty() { format!(", in errand #{LAST_NUMBER}") } else { streams };
+        Some(("a client of etcd's API gets no answer", format!("a client waits for {}{details}", state.step)))
     }
 }

@@ -289,7 +289,7 @@ impl<'a> Stream<'a> {
         }
         let waiting = &mut self.errand.shared.state.lock().waiting;
         waiting.remove(&number);
-        waiting.insert(number, format!("the stream of #{number} on n{node} waits for {}", waits_for?));
+        waiting.insert(number, format!("the stream of errand #{number} on n{node} waits for {}", waits_for?));
         Some(())
     }
 

@@ -67,8 +67,8 @@ pub(super) struct History {
     token_ttl: TokenTtl,
     /// The calls that are under way, or whose outcome is unknown.
     open: BTreeMap<u32, Begun>,
-    /// The entries that belong to answered calls.
-    claimed: BTreeSet<usize>,
+    /// The entries that belong to answered calls, with the numbers of those.
+    claimed: BTreeMap<usize, u32>,
     /// The calls whose outcome is known, each with its error. Only a report reads them.
     answered: Vec<(Begun, Option<Error>)>,
 }
@@ -80,7 +80,7 @@ impl History {
             tokens: Vec::new(),
             token_ttl,
             open: BTreeMap::new(),
-            claimed: BTreeSet::new(),
+            claimed: BTreeMap::new(),
             answered: Vec::new(),
         }
     }
@@ -102,7 +102,7 @@ impl History {
             Err(error) if *error == Error::NOT_DONE => None,
             answer => Check::new(self, begun, self.replay.end()).explain(answer)?,
         };
-        self.claimed.extend(claim);
+        self.claimed.extend(claim.map(|index| (index, begun.call.number)));
         if let Credentials::Token(token) = call.credentials
             && *answer != Err(Error::INVALID_TOKEN)
         {
@@ -119,7 +119,7 @@ impl History {
     /// Checks that each other change of the clients' keys belongs to another call whose outcome is unknown.
     pub(super) fn check_unclaimed(&self) -> Result<(), Failure> {
         let mut owners = BTreeMap::new();
-        for &index in self.replay.indexes.iter().skip(2).filter(|index| !self.claimed.contains(index)) {
+        for &index in self.replay.indexes.iter().skip(2).filter(|index| !self.claimed.contains_key(index)) {
             let point = &self.replay.points[index];
             let Some((caller, request, _)) = point.executed.as_deref() else { continue };
             let Some(key) = point.state.changed.iter().find(|key| key.starts_with(PREFIX.as_bytes())) else {
@@ -144,7 +144,12 @@ impl History {
         let name = |begun: &Begun| format!("call #{} at n{}", begun.call.number, begun.call.node);
         match self.answered.iter().rfind(|(begun, _)| makes(begun)) {
             Some((begun, Some(error))) => format!("carries out {}, whose answer was {error:?}", name(begun)),
-            Some((begun, None)) => format!("carries out {} a second time", name(begun)),
+            Some((begun, None)) => match self.claimed.iter().find(|(_, call)| **call == begun.call.number) {
+                Some((other, _)) => {
+                    format!("carries out {}, and so does entry {other}", name(begun))
+                }
+                None => format!("carries out {} a second time", name(begun)),
+            },
             None => match self.open.values().find(|begun| makes(begun)) {
                 Some(begun) => format!("carries out the unanswered {} a second time", name(begun)),
                 None => "belongs to no call that had the right".to_owned(),
@@ -264,7 +269,7 @@ impl<'a> Check<'a> {
                 let Some((_, next)) = predicted.ok().filter(|(_, next)| next != self.state(index)) else {
                     return Some(None);
                 };
-                let is_free = index < *self.during.end() && !self.history.claimed.contains(&(index + 1));
+                let is_free = index < *self.during.end() && !self.history.claimed.contains_key(&(index + 1));
                 (is_free && next == *self.state(index + 1)).then_some(Some(index + 1))
             })
         })
