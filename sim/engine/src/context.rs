@@ -87,6 +87,12 @@ impl RunContext {
         self.has_held(since_ns, |condition| condition == Condition::FullDisk(node))
     }
 
+    /// Whether a fault since this time can have delayed a write of `node`.
+    pub fn may_be_stalled(&self, node: u8, since_ns: u64) -> bool {
+        self.may_be_full(node, since_ns)
+            || self.has_held(since_ns, |condition| condition == Condition::SlowDisk(node))
+    }
+
     fn has_held(&self, since_ns: u64, is_meant: impl Fn(Condition) -> bool) -> bool {
         let faults = self.network.faults().all();
         faults.iter().any(|(condition, times)| is_meant(*condition) && *times.end() >= since_ns)

@@ -200,6 +200,9 @@ impl Service {
     async fn why_no_successor(&self, member: NodeId) -> Option<Obstacle> {
         // Without a report, the transfer itself shows whether the member is there.
         let answer = Answer::decode(&self.survey_one(member, OBSTACLES).await.ok()?);
+        if raft::mutant!("successor-damaged") {
+            return Some(Obstacle::LogDamaged);
+        }
         if raft::mutant!("successor-full") {
             return Some(Obstacle::ShortOfSpace);
         }

@@ -308,6 +308,9 @@ impl Cluster {
 
     /// Adds the damage of a fault to the timeline.
     pub fn note_damage(&self, node: u8, damaged: Option<impl std::fmt::Display>) {
+        if damaged.is_some() {
+            self.context().invariants.rules().damaged_disks.insert(node);
+        }
         let text = match damaged {
             Some(damaged) => format!("damaged on the disk of n{node}: {damaged}"),
             None => format!("n{node} has no such file to damage"),

@@ -26,6 +26,9 @@ const ALARMS: &str = "an alarm stops writes until it is cleared";
 
 const DISCONNECTED: &str = "does not reach all other voters that run";
 const FULL: &str = "has too little disk space for writes";
+const DAMAGED: [&str; 3] =
+    ["has lost entries of its log", "waits for the repair of a value", "repairs damaged values"];
+const STALLED: &str = "waits for its disk to finish a write";
 /// Members are connected again, and have measured their disks, this long after a fault.
 const AFTERMATH_NS_MAX: u64 = 3 * SECOND;
 
@@ -180,7 +183,8 @@ async fn move_leader(errand: &mut Errand) -> Option<()> {
         errand.node = u8::try_from(leadership.leader?.0).ok()?;
     }
     let request = pb::MoveLeaderRequest { target_id: target.id };
-    let allowed = ["not leader", "bad leader transferee", "member not found", DISCONNECTED, FULL];
+    let allowed = ["not leader", "bad leader transferee", "member not found", DISCONNECTED, FULL, STALLED];
+    let allowed = [&allowed[..], &DAMAGED].concat();
     let since_ns = errand.now_ns().saturating_sub(AFTERMATH_NS_MAX);
     let moved = errand.try_call("MoveLeader", &allowed, client(errand).move_leader(request)).await;
     if let Err(status) = &moved {
@@ -189,6 +193,10 @@ async fn move_leader(errand: &mut Errand) -> Option<()> {
         let is_true = match status.message() {
             why if why.ends_with(DISCONNECTED) => context.may_be_disconnected(node, since_ns),
             why if why.ends_with(FULL) => context.may_be_full(node, since_ns),
+            why if why.ends_with(STALLED) => context.may_be_stalled(node, since_ns),
+            why if DAMAGED.iter().any(|text| why.ends_with(text)) => {
+                context.invariants.rules().damaged_disks.contains(&node)
+            }
             _ => true,
         };
         errand.require(VALID, is_true, || format!("no fault explains this refusal: {}", status.message()));

@@ -62,6 +62,8 @@ pub struct Rules {
     pub installs: u64,
     /// How often things have happened in the clusters of an operator.
     pub operator_figures: Counts,
+    /// The nodes whose files a fault has damaged.
+    pub damaged_disks: std::collections::BTreeSet<u8>,
     /// The pairs that side races have reached.
     pub side_pairs: std::collections::BTreeSet<String>,
     /// The nodes that lost their store and newest snapshot, and had an older one. A crash can bring back a removed snapshot
