@@ -408,7 +408,15 @@ impl<S: Service> Operator<'_, S> {
 
     async fn back_up(&self, pod: usize) -> Option<Vec<u8>> {
         let raft = self.pods.raft(pod)?;
-        let file = raft.snapshot().await.ok()?;
+        // A change of the leader fails the read with which a backup begins. A client repeats it.
+        let end_ns = self.context.time.now_ns() + PATIENCE_NS;
+        let index = loop {
+            match raft.read_index().await {
+                Err(_) if self.context.time.now_ns() < end_ns => self.context.time.sleep(WATCH_NS).await,
+                index => break index.ok()?,
+            }
+        };
+        let file = raft.snapshot_from(index).await.ok()?;
         let (mut frames, mut bytes) = (raft.snapshot_frames(&file).ok()?, Vec::new());
         while let Some(chunk) = frames.next_chunk().ok()? {
             bytes.extend(chunk);
