@@ -13,8 +13,8 @@ const MIB: u64 = 1 << 20;
 /// The least memory that a node can be told to have.
 const MEMORY_BYTES_MIN: u64 = 64 * MIB;
 
-/// Below this limit on its address space, a node cannot start its threads.
-const ADDRESS_SPACE_BYTES_MIN: u64 = 128 * MIB;
+/// Below this limit on its address space, a node may be unable to start its threads.
+const ADDRESS_SPACE_BYTES_MIN: u64 = 256 * MIB;
 
 /// From this much memory on, a node gets the full defaults.
 const FULL_SIZE: u64 = 2048 * MIB;
@@ -99,7 +99,7 @@ pub(super) fn check_address_space() -> Result<(), ConfigError> {
         Some(bytes @ ..ADDRESS_SPACE_BYTES_MIN) => Err(ConfigError::Value(format!(
             "the address space is limited to {} MiB (`ulimit -v`, LimitAS=), which is too little for a node; give it {} MiB or more",
             bytes / MIB,
-            2 * ADDRESS_SPACE_BYTES_MIN / MIB
+            ADDRESS_SPACE_BYTES_MIN / MIB
         ))),
         _ => Ok(()),
     }

@@ -56,7 +56,7 @@ impl HaltMarker {
         };
         let damaged = || {
             Some(Self::for_good(format!(
-                "the file {CONFLICT} is damaged, or did not fit on the disk; to go on with this side, delete it or recover"
+                "the file {CONFLICT} is damaged, or did not fit on the disk; to go on with this side, stop the other one, and then delete the file or recover"
             )))
         };
         Ok(parse().unwrap_or_else(damaged))

@@ -183,8 +183,18 @@ pub(crate) const DATA_FOLDERS: [&str; 3] = [LOGS, SNAPSHOTS, STORE];
 /// What moves into quarantine with a removed member, in this order. The identity is last, so that no log is ever without one.
 ///
 /// A power cut can bring back the backup in `restore`, with which the next member would try to bootstrap a cluster.
-pub(crate) const QUARANTINED: [&str; 9] =
-    [LOGS, SNAPSHOTS, STORE, RESTORE, HISTORY, HISTORY_COPY, CONFLICT, IDENTITY_COPY, IDENTITY];
+pub(crate) const QUARANTINED: [&str; 10] = [
+    LOGS,
+    SNAPSHOTS,
+    STORE,
+    RESTORE,
+    RESTORED_ALONE,
+    HISTORY,
+    HISTORY_COPY,
+    CONFLICT,
+    IDENTITY_COPY,
+    IDENTITY,
+];
 
 /// The folders that a recovery or a restore empties, except for `store/remains`. In `snapshots`, it removes only the member's own files.
 pub const EMPTIED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];

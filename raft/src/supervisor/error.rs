@@ -179,7 +179,7 @@ pub enum PrepareError {
         path: PathBuf,
     },
     /// A forced recovery is refused.
-    #[error("--force-new-cluster is refused: {0}")]
+    #[error("--force-new-cluster is refused: {0}. After {REFUSALS_MAX} refusals the flag is ignored")]
     Refused(RecoveryRefusal),
     /// A recovery has failed.
     #[error(transparent)]
@@ -233,10 +233,12 @@ impl fmt::Display for RecoveryRefusal {
                     @ (Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. }),
                 ..
             } => {
-                write!(
-                    f,
-                    "{objection}; remove the flag, or stop the others first. After {REFUSALS_MAX} refusals it is ignored"
-                )
+                write!(f, "{objection}; remove the flag, or stop the others first")
+            }
+            Self::Objection {
+                objection: objection @ Objection::Recovered { .. }, is_shared: true, ..
+            } => {
+                write!(f, "{objection}; remove the flag")
             }
             Self::Objection { path, objection, .. } => write!(
                 f,

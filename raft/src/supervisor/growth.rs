@@ -6,12 +6,7 @@
 //! 1. **A member is not ready until its cluster has three voters**, or all listed ones if those are fewer. An operator whose other
 //!    machines are gone takes them off the list. A recovered cluster stops waiting once nobody has been joining it for
 //!    [`RECOVERED_PATIENCE`], or a load balancer would keep clients from it for good.
-//! 2. **A member that is set to restore takes no writes meanwhile as the only voter.** If it lost its disk, it would restore the backup
-//!    again, and nothing would show that writes are missing. The wait is short, because all members have just answered. The same holds
-//!    after a restore that has named only this member: the others may yet return with the old cluster. No flag says that at the
-//!    next start, so the file `RESTORED` does.
-//!
-//! Any other single voter takes writes. The operator has made it the only member, by force, and the others may never return.
+//! 2. **A restored member takes no writes meanwhile as the only voter.** `decide::write_pause` says which, and why.
 //!
 //! Both rules end for good once they are met, until the member starts again. Otherwise a longer list would take a cluster that works
 //! out of service. So nothing is agreed with other members.
@@ -27,7 +22,7 @@ use crate::datadir::remove::{self, Replacement};
 use crate::datadir::{self, RESTORED_ALONE};
 use crate::mutant;
 use crate::node::{Membership, RaftHandle, StartError};
-use crate::supervisor::decide::{Bootstrap, List, LocalState, Step, View};
+use crate::supervisor::decide::{self, List, LocalState, Step, View, WritePause};
 use crate::transport::Reach;
 
 /// The fewest voters of which one may fail.
@@ -47,7 +42,7 @@ pub struct VoterTarget(Mutex<Target>);
 struct Target {
     voters: usize,
     /// Whether rule 2 applies.
-    restores: bool,
+    pauses_writes: bool,
 }
 
 impl VoterTarget {
@@ -62,14 +57,14 @@ impl VoterTarget {
     /// Whether the member must not take writes as the leader of this configuration.
     #[must_use]
     pub fn holds_writes(&self, configuration: &Configuration) -> bool {
-        let Target { voters, restores } = *lock(&self.0);
-        restores && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
+        let Target { voters, pauses_writes } = *lock(&self.0);
+        pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
     }
 
     /// Sets the target for a member that is about to start. An empty list could not be read.
-    fn reset(&self, list: &List, restores: bool) {
+    fn reset(&self, list: &List, pauses_writes: bool) {
         let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
-        *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), restores };
+        *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), pauses_writes };
     }
 
     fn set(&self, voters: usize) {
@@ -108,28 +103,26 @@ impl Supervisor {
     /// Sets the target of the member that is about to start with this step.
     pub(super) async fn set_voter_target(&self, step: &Step, view: &View) -> Result<(), StartError> {
         let policy = self.life_cycle().options.founding;
-        let holds = match &view.own {
-            // A recovered member must serve alone, also if the option to restore was left on.
-            LocalState::Member(member) if member.parent.is_some() => false,
-            _ if policy == Bootstrap::Restore => true,
-            LocalState::Member(member) if member.has_founded_alone && !mutant!("restart-ends-hold") => {
-                self.on_disk(|disk, dir| disk.exists(&dir.join(RESTORED_ALONE)).map_err(at(dir))).await?
-            }
-            LocalState::Backup => {
-                let holds = policy == Bootstrap::AloneIfUnopposed && *step == Step::Form { is_alone: true };
-                self.record_hold(holds).await?;
-                holds
-            }
-            _ => false,
-        };
-        self.voter_target.reset(&view.list, holds);
+        let pause = decide::write_pause(policy, view, step);
+        if view.own == LocalState::Backup {
+            self.record_pause(pause == WritePause::Begins).await?;
+        }
+        let is_recorded = pause == WritePause::IfRecorded
+            && self.on_disk(|disk, dir| disk.exists(&dir.join(RESTORED_ALONE)).map_err(at(dir))).await?;
+        if is_recorded {
+            // The list may be half-written. It counts once it has settled.
+            self.voter_target.reset(&List::new(), true);
+        } else {
+            self.voter_target
+                .reset(&view.list, matches!(pause, WritePause::WhileSetToRestore | WritePause::Begins));
+        }
         Ok(())
     }
 
-    async fn record_hold(&self, holds: bool) -> Result<(), StartError> {
+    async fn record_pause(&self, is_paused: bool) -> Result<(), StartError> {
         self.on_disk(move |disk, dir| {
             let path = dir.join(RESTORED_ALONE);
-            if holds {
+            if is_paused {
                 datadir::stage(disk, &path, &[]).map_err(at(&path))?;
             } else {
                 remove::file(disk, &path, Replacement::NoData).map_err(at(&path))?;
@@ -157,13 +150,13 @@ impl Supervisor {
                 && let Ok(list) = self.list().await
                 && list.contains_key(&self.name)
             {
-                let ends_hold = list.len() == 1 && self.voter_target.holds_writes(&membership.configuration);
+                let ends_pause = list.len() == 1 && self.voter_target.holds_writes(&membership.configuration);
                 let is_settled = self.clock.now().since(list_changed) >= LONE_LIST_PATIENCE
                     || mutant!("cut-list-ends-hold");
                 if last_list.as_ref() != Some(&list) {
                     last_list = Some(list);
                     list_changed = self.clock.now();
-                } else if is_settled || !ends_hold {
+                } else if is_settled || !ends_pause {
                     wanted = wanted_voters(&list, &membership.configuration);
                     self.voter_target.set(wanted);
                 }
@@ -179,8 +172,8 @@ impl Supervisor {
             }
             rounds += 1;
             if votes && membership.committed && voters >= wanted {
-                let has_held = lock(&self.voter_target.0).restores;
-                if has_held && let Err(error) = self.record_hold(false).await {
+                let has_paused = lock(&self.voter_target.0).pauses_writes;
+                if has_paused && let Err(error) = self.record_pause(false).await {
                     tracing::warn!("{error}");
                 }
                 return self.voter_target.set(0);
@@ -224,9 +217,9 @@ mod tests {
 
     #[test]
     fn only_a_single_voter_that_would_restore_again_holds_writes() {
-        let holds = |listed, restores, voters| {
+        let holds = |listed, pauses_writes, voters| {
             let target = VoterTarget::default();
-            target.reset(&list(listed), restores);
+            target.reset(&list(listed), pauses_writes);
             target.holds_writes(&of_voters(voters))
         };
         assert!(holds(3, true, 1));

@@ -67,7 +67,8 @@ impl Preflight {
     /// Does not wait for other recoveries. That is for one that does not listen, so that they cannot find it.
     #[must_use]
     pub const fn at_once(mut self) -> Self {
-        self.options.quiet_rounds = 0;
+        // One round could miss a member that is just starting again.
+        self.options.quiet_rounds = 1;
         self
     }
 

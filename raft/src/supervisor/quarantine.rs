@@ -136,6 +136,7 @@ mod tests {
                 fs::create_dir_all(dir.join(folder)).unwrap();
             }
             fs::write(dir.join(datadir::CONFLICT), "").unwrap();
+            fs::write(dir.join(datadir::RESTORED_ALONE), "").unwrap();
             fs::write(dir.join(datadir::HISTORY), "").unwrap();
             fs::write(dir.join(datadir::HISTORY_COPY), "").unwrap();
             for name in &datadir::QUARANTINED[..moved] {
@@ -147,6 +148,7 @@ mod tests {
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
                 [
                     "CONFLICT",
+                    "RESTORED",
                     "history",
                     "history.copy",
                     "identity",

@@ -13,22 +13,19 @@ use super::containment::MemberDir;
 use super::decide::{self, AfterRefusal, DiskState, ProbedPeer, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
-use super::{PANICKED, PAUSE, at, when_space_allows};
+use super::{PANICKED, at, when_space_allows};
 use crate::blocking::{Worker, run_on};
-use crate::clock::{self, SharedClock};
+use crate::clock::SharedClock;
 use crate::datadir::{self, HaltMarker, RecoveryMarker, RecoveryRequest};
 use crate::formation::{NO_ID, ProbeResponder, Prober};
 use crate::identity::{self, ClusterId, Identity};
 use crate::node::{Environment, StartError};
-use crate::recovery;
 use crate::snapshot::{self, restore_dir};
 use crate::transport::PeerOptions;
 use crate::wal::{self, WalIdentity};
+use crate::{lineage, recovery};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The time between two attempts on a full disk. Each one reads the member's files.
-const SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Rebuilds the state of a member, and changes none of its files. It is called on a worker.
 pub type PrepareRecovery =
@@ -137,7 +134,7 @@ impl Recoverer {
                 next_marker = marker;
             }
             (Verdict::Attempt, Some(identity)) => {
-                match Box::pin(self.attempt_when_space_allows(identity, prepare, &show)).await? {
+                match Box::pin(self.attempt(identity, prepare, show)).await? {
                     Attempt::Recovered => is_recovered = true,
                     Attempt::Refused(refusal) => {
                         match decide::after_refusal(request, refusal.is_shared(), marker) {
@@ -146,7 +143,7 @@ impl Recoverer {
                                 return Err(PrepareError::Refused(refusal));
                             }
                             AfterRefusal::StartAsUsual => tracing::warn!(
-                                "{flag} is refused, and this member starts as usual: {refusal}"
+                                "{flag} is refused, and this member starts as usual: {refusal}. To try again, start once without the flag"
                             ),
                         }
                     }
@@ -156,28 +153,6 @@ impl Recoverer {
         }
         self.change_marker(marker, next_marker).await?;
         Ok(is_recovered)
-    }
-
-    /// If this member ended for lack of space, the next one that is forced would recover without its writes.
-    async fn attempt_when_space_allows(
-        &self,
-        identity: Identity,
-        prepare: &PrepareRecovery,
-        show: &impl Fn(&dyn PreparedRecovery),
-    ) -> Result<Attempt, PrepareError> {
-        loop {
-            let error = match self.attempt(identity.clone(), prepare, show).await {
-                Err(PrepareError::Recovery(error)) if datadir::is_disk_full(&error) => error,
-                attempt => return attempt,
-            };
-            clock::sleep(&*self.clock, PAUSE).await;
-            let Some(responder) = self.respond_while_disk_is_full().await else {
-                return Err(PrepareError::Recovery(error));
-            };
-            tracing::error!("the recovery waits for disk space: {error}");
-            clock::sleep(&*self.clock, SPACE_PAUSE).await;
-            responder.close(&*self.clock).await;
-        }
     }
 
     /// Recovers from this directory alone, or returns why not.
@@ -225,6 +200,7 @@ impl Recoverer {
 
         let path = self.dir.location().to_owned();
         let attempt = match (objection, prepared) {
+            // It does not wait for space either: by then, the order may be out of date.
             (None, Err(error)) => return Err(PrepareError::Recovery(error)),
             (Some((objection, is_shared)), prepared) => {
                 if let Err(error) = &prepared {
@@ -335,13 +311,18 @@ impl Recoverer {
         Ok(())
     }
 
-    /// A member that has halted stays silent, or it would stop the other side.
+    /// A member that has halted stays silent, or it would stop the other side. So does one that was recovered before: it has not
+    /// yet checked whether its old cluster works.
     async fn respond_while_disk_is_full(&self) -> Option<ProbeResponder> {
         let dir = Arc::clone(&self.dir);
         let load = move || {
             let disk = &**dir.shared_disk();
             let identity = identity::load(disk, dir.location()).ok()??;
-            HaltMarker::load(disk, dir.location(), identity.incarnation).ok()?.is_none().then_some(identity)
+            let record = identity.cluster.as_ref()?;
+            let was_recovered =
+                lineage::parent(record).is_some() && record.members.contains_key(&identity.member);
+            let has_halted = HaltMarker::load(disk, dir.location(), identity.incarnation).ok()?.is_some();
+            (!was_recovered && !has_halted).then_some(identity)
         };
         let identity = self.on_worker(load).await.ok()??;
         ProbeResponder::while_disk_is_full(&self.prober, &self.listen, identity, Bytes::new()).await

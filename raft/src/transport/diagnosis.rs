@@ -136,7 +136,7 @@ async fn ask_founder(
     // A member of a cluster would log the other question as that of a wiped disk.
     if let Answer::Probed(Probe { cluster: Some(_), .. }) = ask(Purpose::Probe).await? {
         return Err(Reach::Refused(format!(
-            "it is in a cluster, and {own} is not yet: the log of {own} says why"
+            "it is in a cluster, and {own} is not yet, or waits for disk space: the log of {own} says why"
         )));
     }
     match ask(Purpose::Formation { listed: listed.clone() }).await? {

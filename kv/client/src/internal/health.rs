@@ -34,6 +34,8 @@ pub enum Obstacle {
     NotVoter,
     /// Its free disk space is below the limit for writes.
     ShortOfSpace,
+    /// It is the only voter of a restored cluster, and takes no writes until a second one votes.
+    AwaitsVoter,
     /// A write to its log has taken more than an election timeout.
     DiskStalled,
     /// Its log has lost entries that it may have acknowledged.
@@ -63,10 +65,11 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// All obstacles, with their names on the wire and in JSON.
-    const NAMED: [(Self, &str); 15] = [
+    const NAMED: [(Self, &str); 16] = [
         (Self::Starting, "starting"),
         (Self::NotVoter, "not_voter"),
         (Self::ShortOfSpace, "short_of_space"),
+        (Self::AwaitsVoter, "awaits_voter"),
         (Self::DiskStalled, "disk_stalled"),
         (Self::LogDamaged, "log_damaged"),
         (Self::Blocked, "blocked"),
@@ -98,6 +101,7 @@ impl Obstacle {
             Self::ShortOfSpace => &[Store, Lead],
             Self::DiskStalled => &[Vote, Store, Lead],
             Self::Blocked | Self::StateBehind | Self::ApplyStalled | Self::Lagging => &[Serve, Lead],
+            Self::AwaitsVoter => &[Store],
             Self::FrontHolds => &[Serve],
             Self::ValuesDamaged | Self::SourceFailing => &[Lead],
         }
@@ -111,6 +115,7 @@ impl fmt::Display for Obstacle {
             Self::Starting => "opens its data, or waits for a cluster",
             Self::NotVoter => "does not vote",
             Self::ShortOfSpace => "has too little disk space for writes",
+            Self::AwaitsVoter => "takes no writes until a second listed member votes",
             Self::DiskStalled => "waits for its disk to finish a write",
             Self::LogDamaged => "has lost entries of its log",
             Self::Blocked => "waits for the repair of a value",

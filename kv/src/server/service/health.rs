@@ -161,6 +161,7 @@ impl Service {
         let mut health = Health::default();
         health.add_if(!is_voter, Obstacle::NotVoter);
         health.add_if(disk.space != Space::Ample, Obstacle::ShortOfSpace);
+        health.add_if(is_voter && self.holds_writes(), Obstacle::AwaitsVoter);
         health.add_if(disk.is_unmeasured, Obstacle::Unmeasured);
         health.add_if(disk.is_stalled, Obstacle::DiskStalled);
         health.add_if(disk.is_log_damaged, Obstacle::LogDamaged);

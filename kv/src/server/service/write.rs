@@ -138,7 +138,7 @@ impl Service {
         }))
     }
 
-    fn holds_writes(&self) -> bool {
+    pub(super) fn holds_writes(&self) -> bool {
         let Some((target, node)) = self.voter_target.get().zip(self.local.node()) else { return false };
         target.holds_writes(&node.membership.borrow().configuration)
     }

@@ -278,6 +278,9 @@ impl Snapshots {
         let next_bytes = self.next_bytes.unwrap_or(file_bytes).min(log_bytes_max);
         let is_log_long = applied.0 >= newest.0 + self.entries_min
             && (self.log_bytes_min == 0 || self.log_bytes >= self.log_bytes_min.max(next_bytes));
+        if file_bytes > 8 << 10 && crate::mutant!("large-snapshot-kept") {
+            return false;
+        }
         // A restored file has copies of what this node's own would only link.
         let saves_space = newest == self.loaded
             && applied > newest

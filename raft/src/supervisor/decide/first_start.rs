@@ -275,6 +275,19 @@ mod tests {
     }
 
     #[test]
+    fn a_left_out_member_without_a_leader_forbids_a_restore_only_by_a_current_list() {
+        let empty = ProbedPeer::new(String::new(), super::super::NO_ID, None);
+        let member = ProbedPeer { cluster: Some(7), ..empty.clone() };
+        let led = ProbedPeer { has_leader: true, ..member.clone() };
+        for is_current in [false, true] {
+            let left_out = LeftOut { addresses: Vec::new(), is_current };
+            let forbids = [&empty, &member, &led].map(|peer| left_out.forbids_bootstrap(peer, false));
+            assert_eq!(forbids, [false, is_current, true]);
+            assert!(!left_out.forbids_bootstrap(&member, true));
+        }
+    }
+
+    #[test]
     fn only_a_node_without_a_cluster_asks_for_its_id_and_only_a_blank_one_is_refused() {
         for disk in all_disks() {
             assert_eq!(manual_start(disk, true, true) == ManualStart::Join, !disk.is_member());

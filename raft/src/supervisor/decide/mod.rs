@@ -15,6 +15,7 @@
 //! | a restored backup | `bootstrap`, `first_start` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
+//! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. Of several such members, the most up-to-date goes on. |
 //!
 //! # What the rules rely on
@@ -52,6 +53,7 @@ mod split_brain;
 mod step;
 mod view;
 mod with_data;
+mod write_pause;
 
 use std::collections::BTreeSet;
 
@@ -69,6 +71,7 @@ pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
+pub(crate) use write_pause::{WritePause, write_pause};
 
 /// The decisions of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

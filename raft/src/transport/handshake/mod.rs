@@ -114,7 +114,7 @@ pub(crate) fn judge(
     if let Some(answer) = answer_anyone(local, context, accepted_nodes, hello) {
         return answer;
     }
-    // A member that does not run yet fences nobody. Its pre-flight check may still find that the caller's cluster works.
+    // A member that does not run yet tells no caller that it is removed. Its pre-flight check may still find that the caller's cluster works.
     if matches!(accepted_nodes, AcceptedNodes::Listening { .. } | AcceptedNodes::WaitingForSpace) {
         return Answer::Refuse(Refusal::NotFormed);
     }

@@ -7,7 +7,7 @@ use raft::core::{Change, Member, NodeId, RoleName};
 use raft::supervisor::decide::Bootstrap;
 use raft::supervisor::next_id;
 
-use super::{Operator, PATIENCE_NS, Service};
+use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
@@ -144,7 +144,10 @@ impl<S: Service> Operator<'_, S> {
         self.wait("a restored member starts", || self.pods.raft(pod).is_some()).await?;
         self.pass(2 * SECOND).await?;
         self.pods.stop(pod);
+        self.pods.set_list(pod, pods::list_of_only(pod));
         self.pods.start(pod);
+        self.pass(2 * SECOND).await?;
+        self.pods.set_list(pod, pods::list(self.size));
         self.pass(PATIENCE_NS).await?;
         self.wipe(&[pod]);
         self.remove_restore_option();

@@ -1,0 +1,38 @@
+//! Whether a self-healing member takes writes while it is the only voter. `supervisor::growth` ends the pause.
+
+use super::{Bootstrap, LocalState, Step, View};
+use crate::mutant;
+
+/// When the only voter of a cluster refuses writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WritePause {
+    /// It takes them.
+    Never,
+    /// It is set to restore. If it lost its disk, it would restore the backup again, and nothing would show that writes are missing.
+    /// The pause is short, because all members have just answered.
+    WhileSetToRestore,
+    /// A restore has named only this member, and the others may yet return with the old cluster. No flag says so at the next start,
+    /// so the file `RESTORED` must.
+    Begins,
+    /// If that file is still there.
+    IfRecorded,
+}
+
+/// That of a member that starts with `step`.
+pub(crate) fn write_pause(policy: Bootstrap, view: &View, step: &Step) -> WritePause {
+    match &view.own {
+        // After a recovery, its disk has the only copy of all data anyway, and the others may never return.
+        LocalState::Member(member) if member.parent.is_some() => WritePause::Never,
+        _ if policy == Bootstrap::Restore => WritePause::WhileSetToRestore,
+        LocalState::Member(member) if member.has_founded_alone && !mutant!("restart-ends-hold") => {
+            WritePause::IfRecorded
+        }
+        LocalState::Backup if view.list.len() == 1 => WritePause::Never,
+        LocalState::Backup
+            if policy == Bootstrap::AloneIfUnopposed && *step == (Step::Form { is_alone: true }) =>
+        {
+            WritePause::Begins
+        }
+        _ => WritePause::Never,
+    }
+}
