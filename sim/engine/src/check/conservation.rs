@@ -5,12 +5,13 @@
 //!
 //! - One in the log, once a snapshot of that node has the value. It may drop the entry at any time, and cannot know of later damage.
 //! - One in a log with damage, once the value has been in a file. A log can only be read in order.
+//! - One that only an unfinished snapshot links. That link is garbage, and its node cannot know that the store's file is gone.
 //! - One in a snapshot's own file, which can only be read as a whole.
 //! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::env::disk::SimDisk;
 use crate::random::Random;
@@ -109,7 +110,22 @@ pub(crate) struct UsableFiles {
 
 /// The copies of all values at one moment.
 #[derive(Default)]
-pub(crate) struct Census(BTreeMap<u32, Vec<Copy>>);
+pub(crate) struct Census {
+    copies: BTreeMap<u32, Vec<Copy>>,
+    snapshots: BTreeMap<u8, SnapshotFolder>,
+}
+
+/// The newest snapshot of a node, and the highest number of a link.
+#[derive(Clone, Default)]
+struct SnapshotFolder {
+    newest: Option<PathBuf>,
+    last_link: Option<u64>,
+}
+
+fn link_number(path: &Path) -> Option<u64> {
+    let is_link = path.parent()?.ends_with("snapshots/links");
+    if is_link { path.file_name()?.to_str()?.parse().ok() } else { None }
+}
 
 impl Census {
     /// Adds the copies on a disk. `is_put` tells by the bytes before a value in the log whether that entry writes it.
@@ -124,6 +140,11 @@ impl Census {
             let folder = path.iter().nth(2).and_then(|name| name.to_str()).unwrap_or_default();
             let is_link = path.parent().is_some_and(|parent| parent.ends_with("links"));
             let is_staged = path.extension().is_some_and(|extension| extension == "tmp");
+            let snapshots = self.snapshots.entry(node).or_default();
+            snapshots.last_link = snapshots.last_link.max(link_number(&path));
+            if folder == "snapshots" && path.extension().is_some_and(|extension| extension == "snap") {
+                snapshots.newest = snapshots.newest.take().max(Some(path.clone()));
+            }
             let (kind, is_usable) = match folder {
                 _ if folder.starts_with("logs") => (Kind::Log, usable.segments.contains(&path)),
                 "snapshots" if !is_link => (Kind::Snapshot, false),
@@ -138,7 +159,7 @@ impl Census {
             for (id, Range { start, end }) in values {
                 if kind != Kind::Log || is_put(&content[..start]) {
                     let (path, bytes) = (path.clone(), start as u64..end as u64);
-                    self.0.entry(id).or_default().push(Copy {
+                    self.copies.entry(id).or_default().push(Copy {
                         node,
                         kind,
                         path,
@@ -157,7 +178,7 @@ impl Census {
     }
 
     pub(crate) fn of(&self, id: u32) -> impl Iterator<Item = &Copy> {
-        self.0.get(&id).into_iter().flatten()
+        self.copies.get(&id).into_iter().flatten()
     }
 }
 
@@ -169,13 +190,21 @@ pub(crate) struct Conservation {
     filed: BTreeSet<u32>,
     /// The values, each with a node that has verified a file with it.
     verified: BTreeSet<(u32, u8)>,
+    /// The folder of each node when its newest snapshot was first seen. Later links are those of unfinished snapshots.
+    finished: BTreeMap<u8, SnapshotFolder>,
     /// Where each value was seen last.
     last_seen: BTreeMap<u32, Vec<PathBuf>>,
 }
 
 impl Conservation {
     pub(crate) fn observe(&mut self, census: &Census) {
-        for (id, copies) in &census.0 {
+        for (node, now) in &census.snapshots {
+            let finished = self.finished.entry(*node).or_default();
+            if now.newest > finished.newest {
+                *finished = now.clone();
+            }
+        }
+        for (id, copies) in &census.copies {
             self.filed.extend(copies.iter().any(|copy| copy.kind != Kind::Log).then_some(*id));
             self.verified.extend(copies.iter().filter(|copy| copy.is_verified).map(|copy| (*id, copy.node)));
             self.last_seen.insert(*id, copies.iter().map(|copy| copy.path.clone()).collect());
@@ -188,7 +217,7 @@ impl Conservation {
         let counts = |id: u32, copy: &Copy| match copy.kind {
             Kind::Log if !self.filed.contains(&id) => true,
             Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
-            Kind::Snapshot | Kind::File => copy.is_usable,
+            Kind::Snapshot | Kind::File => copy.is_usable && !self.is_unfinished_link(copy),
         };
         // If a node has removed the last usable copy, a later fault does not excuse that.
         let was_there = |id: u32| before.of(id).any(|copy| copy.kind == Kind::Snapshot || counts(id, copy));
@@ -200,9 +229,13 @@ impl Conservation {
                 && (was_there(**id) || was_taken(**id))
                 && !after.of(**id).any(|copy| counts(**id, copy))
         };
-        let destroyed: Vec<u32> = before.0.keys().filter(is_destroyed).copied().collect();
+        let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);
         destroyed
+    }
+
+    fn is_unfinished_link(&self, copy: &Copy) -> bool {
+        link_number(&copy.path) > self.finished.get(&copy.node).and_then(|folder| folder.last_link)
     }
 
     pub(crate) fn is_owed(&self, id: u32) -> bool {
