@@ -2,7 +2,7 @@
 //!
 //! The rule of [conservation](crate::check::conservation) holds throughout. When the faults end, all nodes are healed, but their files
 //! keep the damage. Then the cluster must take writes again without an operator, unless it is *beyond repair*: the faults have left no
-//! quorum with whole logs, or no state from which those logs continue, or a quorum needs a snapshot that must wait for a member that
+//! quorum with whole logs, or no state from which those logs continue, or a member needs a snapshot that must wait for a member that
 //! does not start. The application judges the rest.
 
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ impl Simulation {
             if written.is_finished() && members.iter().all(is_settled) {
                 return Ok(Some(serving));
             }
-            if !is_patient && self.is_beyond_repair(&members) {
+            if !is_patient && self.is_beyond_repair(&members, &serving) {
                 written.abort();
                 return Ok(None);
             }
@@ -143,7 +143,7 @@ impl Simulation {
             || (is_alone && machine.may_lack_state())
     }
 
-    fn is_beyond_repair(&self, members: &[(u8, Option<NodeStatus>)]) -> bool {
+    fn is_beyond_repair(&self, members: &[(u8, Option<NodeStatus>)], serving: &BTreeSet<u8>) -> bool {
         let has_no_log = |(node, status): &&(u8, Option<NodeStatus>)| match status {
             None => self.refuses_to_start(*node),
             Some(status) => {
@@ -167,9 +167,12 @@ impl Simulation {
                 |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index && has_state(other);
             let mut senders =
                 running().filter(|(node, other)| has_state(other) && (*node == leader || !has_state(core)));
+            // With a quorum, all members that need no snapshot must serve.
+            let only_snapshots_are_missing = !running().all(|it| follows(&it))
+                && running().filter(follows).all(|(node, _)| serving.contains(&node));
             if is_one_down
                 && senders.all(|(node, _)| awaits_repair(node))
-                && 2 * running().filter(follows).count() <= members.len()
+                && (2 * running().filter(follows).count() <= members.len() || only_snapshots_are_missing)
                 && self.lack_a_value(&running().map(|(node, _)| node).collect::<Vec<_>>())
             {
                 return true;
