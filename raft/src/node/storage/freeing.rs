@@ -84,7 +84,8 @@ impl<S: StateMachine> Storage<S> {
             cleanup_bytes += self.snapshots.growth_bytes().min(self.limits.kept_log_bytes);
         }
         // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
-        let cleanup_bytes = cleanup_bytes.saturating_sub(self.snapshots.taking_bytes());
+        let cleanup_bytes =
+            cleanup_bytes.saturating_sub(self.snapshots.taking_bytes()) + self.held_back_bytes();
         let space =
             self.space.measured(free_bytes.map(|free| free.saturating_sub(awaited_bytes)), cleanup_bytes)?;
         // A member without room for the snapshot that it needs falls behind for good. If the leader counted it among those with
@@ -92,6 +93,15 @@ impl<S: StateMachine> Storage<S> {
         let is_stuck =
             self.snapshot_lacks_space() && self.next_state.is_none() && !crate::mutant!("stuck-member-ample");
         Some(if is_stuck { space.max(Space::Low) } else { space })
+    }
+
+    /// The committed entries that wait for the state machine. They take about as much again once they are applied, so writes must leave
+    /// that free. The leader's window does not protect a follower that is slow to apply.
+    fn held_back_bytes(&self) -> u64 {
+        if crate::mutant!("held-back-unreserved") {
+            return 0;
+        }
+        self.held_back.iter().flat_map(|(entries, _)| entries).map(Entry::size_bytes).sum()
     }
 
     /// Whether a follower takes no entries now. There are three reasons:
