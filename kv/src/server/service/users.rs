@@ -62,7 +62,13 @@ impl Access<'_> {
             REQUEST_TIMEOUT,
             self.service.forwarder.open_session(),
         );
-        opened.await.map_err(|clock::Elapsed| timed_out(None))??;
+        match opened.await.map_err(|clock::Elapsed| timed_out(None))? {
+            // Users must be able to read, and to save a backup. Cluster time stands still anyway while no command fits.
+            Err(error)
+                if matches!(error.reason().raft(), Some(raft::core::Reason::NoSpace { .. }))
+                    && !raft::mutant!("login-needs-space") => {}
+            opened => drop(opened?),
+        }
         // A cluster that was just restored is about to raise its version, which would end the token at once.
         let service = &self.service;
         let _ = clock::timeout(&*service.local.clock, FOUNDING_MAX, service.founding.lock()).await;
