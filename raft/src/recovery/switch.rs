@@ -42,7 +42,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     identity::store(&**dir.disk(), dir.path(), &identity).map_err(RecoveryError::from)?;
     remove_old_files(dir)?;
     // A damaged or empty marker names no incarnation, so it would halt the new member too.
-    if !crate::mutant!("empty-halt-outlives-recovery") {
+    if !crate::mutant!("empty-halt-outlives-recovery") && !crate::mutant!("hold-outlives-recovery") {
         datadir::HaltMarker::end(&**dir.disk(), dir.path()).map_err(failed(dir))?;
     }
     Ok(cluster)

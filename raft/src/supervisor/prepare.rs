@@ -39,6 +39,14 @@ pub(super) async fn prepare<P: Program>(
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
+        if found.has_quarantine && !disk.is_member() {
+            tracing::warn!(
+                "this node forms no empty cluster, because a folder removed-* in {} has data. If its cluster is gone for good, move \
+                 the files of that folder back into the data directory, or move the folder elsewhere to begin without them",
+                dir.location().display()
+            );
+            bootstrap = decide::beside_quarantine(bootstrap);
+        }
     }
     if let Some(is_alone) = check_founders(&intent, disk, options, environment, &recoverer).await? {
         bootstrap = decide::after_lone_start(bootstrap, is_alone);

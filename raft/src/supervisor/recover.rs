@@ -51,6 +51,7 @@ pub struct Inspection {
     pub(super) state: DiskState,
     /// Whether the member is about to start for the first time, as the only one of a new cluster.
     pub(super) is_recovered: bool,
+    pub(super) has_quarantine: bool,
     /// Its identity, if it has a log.
     member: Option<Identity>,
     marker: Option<RecoveryMarker>,
@@ -364,6 +365,7 @@ fn inspect(dir: &dyn MemberDir) -> Result<Inspection, PrepareError> {
     Ok(Inspection {
         state: DiskState { stage, has_backup },
         is_recovered,
+        has_quarantine: datadir::has_quarantine(&**disk, path).unwrap_or(false),
         member: identity.filter(|identity| identity.log_created),
         marker: RecoveryMarker::load(&**disk, path).map_err(at(&path.join(datadir::FORCED)))?,
     })

@@ -63,6 +63,32 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
+    /// All pods look empty then, and must not bootstrap a cluster.
+    pub(super) async fn lose_recovered(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let recovered = order[0];
+        let joiner = order[1];
+        self.pods.stop(joiner);
+        self.pass(PATIENCE_NS / 2).await?;
+        self.stop_all();
+        self.wipe(&order[2..]);
+        self.keep_only(&[recovered]);
+        self.recover(&[recovered])?;
+        self.pods.start(recovered);
+        self.wait("a recovered member starts", || self.pods.raft(recovered).is_some()).await?;
+        self.pods.start(joiner);
+        self.wait("a member that was behind joins a recovery", || self.pods.cluster(joiner).is_none())
+            .await?;
+
+        self.stop_all();
+        let volume = self.pods.swap_volume(recovered, None);
+        self.start_all();
+        self.pass(PATIENCE_NS).await?;
+        self.pods.swap_volume(recovered, Some(volume));
+        self.start_all();
+        Ok(())
+    }
+
     /// The others forget the cluster in a power cut, so the backup is restored again. That must undo no acknowledged write.
     pub(super) async fn lose_restorer(&mut self) -> Result<(), Failure> {
         let restorer = self.random.range(0..self.size);

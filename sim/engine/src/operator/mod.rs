@@ -136,6 +136,7 @@ impl<S: Service> Operator<'_, S> {
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,
             Act::HurryNewCluster => self.hurry_new_cluster().await,
+            Act::LoseRecovered => self.lose_recovered().await,
             Act::LoseRestorer => self.lose_restorer().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
             Act::ReplaceByHand

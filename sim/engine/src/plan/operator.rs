@@ -83,6 +83,8 @@ pub enum Act {
     ForceBesideFullDisks,
     /// Members with full disks meet a recovery that lacks their writes.
     HaltOnFullDisks,
+    /// A recovered member loses its volume when another one has just moved its files aside to join it.
+    LoseRecovered,
     /// A cluster takes over from another one at its addresses, and gives back, several times.
     TakeOver,
     /// Two sites are each other's standby in turn, until one is lost.
