@@ -113,8 +113,7 @@ impl Supervisor {
             // The list may be half-written. It counts once it has settled.
             self.voter_target.reset(&List::new(), true);
         } else {
-            self.voter_target
-                .reset(&view.list, matches!(pause, WritePause::WhileSetToRestore | WritePause::Begins));
+            self.voter_target.reset(&view.list, pause == WritePause::Begins);
         }
         Ok(())
     }

@@ -56,18 +56,8 @@ impl Access<'_> {
     /// # Errors
     /// Authentication is disabled, the user has another password by now, or this member cannot reach the cluster.
     pub async fn token(self, caller: Caller) -> Result<Bytes, ClientError> {
-        // Under a leader that does not advance cluster time by itself, the commands of the session do.
-        let opened = clock::timeout(
-            &*self.service.local.clock,
-            REQUEST_TIMEOUT,
-            self.service.forwarder.open_session(),
-        );
-        match opened.await.map_err(|clock::Elapsed| timed_out(None))? {
-            // Users must be able to read, and to save a backup. Cluster time stands still anyway while no command fits.
-            Err(error)
-                if matches!(error.reason().raft(), Some(raft::core::Reason::NoSpace { .. }))
-                    && !raft::mutant!("login-needs-space") => {}
-            opened => drop(opened?),
+        if !self.service.holds_writes() {
+            self.open_session().await?;
         }
         // A cluster that was just restored is about to raise its version, which would end the token at once.
         let service = &self.service;
@@ -83,6 +73,23 @@ impl Access<'_> {
             self.service.unbound_tokens.call_once(|| tracing::warn!("{error}"));
         }
         Ok(node.sign(&auth, caller))
+    }
+
+    /// Under a leader that does not advance cluster time by itself, the commands of the session do.
+    async fn open_session(&self) -> Result<(), ClientError> {
+        let opened = clock::timeout(
+            &*self.service.local.clock,
+            REQUEST_TIMEOUT,
+            self.service.forwarder.open_session(),
+        );
+        match opened.await.map_err(|clock::Elapsed| timed_out(None))? {
+            // Users must be able to read, and to save a backup. Cluster time stands still anyway while no command fits.
+            Err(error)
+                if matches!(error.reason().raft(), Some(raft::core::Reason::NoSpace { .. }))
+                    && !raft::mutant!("login-needs-space") => {}
+            opened => drop(opened?),
+        }
+        Ok(())
     }
 
     /// The users and roles.

@@ -8,11 +8,12 @@ use crate::mutant;
 pub(crate) enum WritePause {
     /// It takes them.
     Never,
-    /// It is set to restore. If it lost its disk, it would restore the backup again, and nothing would show that writes are missing.
-    /// The pause is short, because all members have just answered.
-    WhileSetToRestore,
-    /// A restore has named only this member, and the others may yet return with the old cluster. No flag says so at the next start,
-    /// so the file `RESTORED` must.
+    /// It begins alone with a backup, and nobody has forced that. Its writes could be lost in two ways:
+    ///
+    /// - It is set to restore. If it lost its disk, it would restore the backup again, and nothing would show that writes are missing.
+    /// - A restore has named only this member, and the others return with the old cluster.
+    ///
+    /// The file `RESTORED` tells the next start.
     Begins,
     /// If that file is still there.
     IfRecorded,
@@ -23,13 +24,13 @@ pub(crate) fn write_pause(policy: Bootstrap, view: &View, step: &Step) -> WriteP
     match &view.own {
         // After a recovery, its disk has the only copy of all data anyway, and the others may never return.
         LocalState::Member(member) if member.parent.is_some() => WritePause::Never,
-        _ if policy == Bootstrap::Restore => WritePause::WhileSetToRestore,
         LocalState::Member(member) if member.has_founded_alone && !mutant!("restart-ends-hold") => {
             WritePause::IfRecorded
         }
         LocalState::Backup if view.list.len() == 1 => WritePause::Never,
         LocalState::Backup
-            if policy == Bootstrap::AloneIfUnopposed && *step == (Step::Form { is_alone: true }) =>
+            if matches!(policy, Bootstrap::Restore | Bootstrap::AloneIfUnopposed)
+                && *step == (Step::Form { is_alone: true }) =>
         {
             WritePause::Begins
         }
