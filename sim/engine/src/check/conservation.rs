@@ -200,7 +200,7 @@ impl Conservation {
     pub(crate) fn observe(&mut self, census: &Census) {
         for (node, now) in &census.snapshots {
             let finished = self.finished.entry(*node).or_default();
-            if now.newest > finished.newest {
+            if now.newest != finished.newest {
                 *finished = now.clone();
             }
         }

@@ -112,6 +112,7 @@ impl Simulation {
             if written.is_finished() && members.iter().all(is_settled) {
                 return Ok(Some(serving));
             }
+            let serving = if written.is_finished() { serving } else { BTreeSet::new() };
             if !is_patient && self.is_beyond_repair(&members, &serving) {
                 written.abort();
                 return Ok(None);
@@ -167,7 +168,7 @@ impl Simulation {
                 |(_, other): &(u8, &raft::core::Status)| other.commit >= core.prev.index && has_state(other);
             let mut senders =
                 running().filter(|(node, other)| has_state(other) && (*node == leader || !has_state(core)));
-            // With a quorum, all members that need no snapshot must serve.
+            // With a quorum, all members that need no snapshot must serve, and a write must succeed.
             let only_snapshots_are_missing = !running().all(|it| follows(&it))
                 && running().filter(follows).all(|(node, _)| serving.contains(&node));
             if is_one_down
