@@ -197,19 +197,25 @@ pub enum PrepareError {
 pub enum RecoveryRefusal {
     /// A person must accept what damage has taken.
     Loss { path: PathBuf },
+    /// Its state cannot be rebuilt, and other members answer.
+    Unable { error: io::Error, is_shared: bool },
     /// The pre-flight check speaks against it. `is_shared`: another member was told to recover too.
     Objection { path: PathBuf, objection: Objection, is_shared: bool },
 }
 
 impl RecoveryRefusal {
     pub(super) const fn is_shared(&self) -> bool {
-        matches!(self, Self::Objection { is_shared: true, .. })
+        matches!(self, Self::Objection { is_shared: true, .. } | Self::Unable { is_shared: true, .. })
     }
 }
 
 impl fmt::Display for RecoveryRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Unable { error, .. } => write!(
+                f,
+                "other members answer, and may be a majority with this one, which cannot recover alone: {error}"
+            ),
             Self::Loss { path } => {
                 write!(
                     f,

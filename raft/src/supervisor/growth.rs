@@ -61,7 +61,7 @@ impl VoterTarget {
         pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
     }
 
-    /// Sets the target for a member that is about to start. An empty list could not be read.
+    /// Sets the target for a member that is about to start. An empty list stands for one that is not known yet.
     fn reset(&self, list: &List, pauses_writes: bool) {
         let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
         *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), pauses_writes };
@@ -107,13 +107,15 @@ impl Supervisor {
         if view.own == LocalState::Backup {
             self.record_pause(pause == WritePause::Begins).await?;
         }
-        let is_recorded = pause == WritePause::IfRecorded
+        let is_recorded = matches!(pause, WritePause::Resumes { .. })
             && self.on_disk(|disk, dir| disk.exists(&dir.join(RESTORED_ALONE)).map_err(at(dir))).await?;
         if is_recorded {
             // The list may be half-written. It counts once it has settled.
             self.voter_target.reset(&List::new(), true);
         } else {
-            self.voter_target.reset(&view.list, pause == WritePause::Begins);
+            let pauses =
+                matches!(pause, WritePause::Begins | WritePause::Resumes { is_set_to_restore: true });
+            self.voter_target.reset(&view.list, pauses);
         }
         Ok(())
     }

@@ -205,8 +205,12 @@ impl Supervisor {
         crate::sometimes!("healing/set-aside");
         let begin = || {
             self.on_disk(|disk, dir| {
-                let is_member = identity::load(disk, dir)?.is_some_and(|identity| identity.cluster.is_some());
-                Ok((quarantine::begin(disk, dir)?, is_member))
+                let folder = quarantine::begin(disk, dir)?;
+                let is_member = identity::load(disk, &folder)
+                    .ok()
+                    .flatten()
+                    .is_some_and(|identity| identity.cluster.is_some());
+                Ok((folder, is_member))
             })
         };
         let (folder, is_member) = when_space_allows(

@@ -41,10 +41,13 @@ impl Preflight {
         Self { claim, list, options: StartOptions::new(String::new()) }
     }
 
-    /// That of a member whose state cannot be rebuilt, so that any other claimant is better. It knows only its cluster's founders.
+    /// That of a member whose state cannot be rebuilt, so that any other claimant is better. It knows only its cluster's founders,
+    /// not today's voters. So any member that answers may be a majority with it.
     pub(super) fn without_entries(identity: &Identity) -> Self {
         let Some(record) = &identity.cluster else { panic!("a member with a log has a cluster") };
-        Self::new(record.cluster, [identity.member].into(), LogId::ZERO, &record.configuration())
+        let mut configuration = record.configuration();
+        configuration.voters = [identity.member].into();
+        Self::new(record.cluster, [identity.member].into(), LogId::ZERO, &configuration)
     }
 
     /// Makes any other claimant better. None must give way to a member that is then refused for its damage.

@@ -36,17 +36,10 @@ pub(super) async fn prepare<P: Program>(
     }
     let found = recoverer.inspect().await?;
     let disk = found.state;
+    let has_only_quarantine = found.has_quarantine && !disk.is_member() && !disk.has_backup;
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
-        if found.has_quarantine && !disk.is_member() {
-            tracing::warn!(
-                "this node forms no empty cluster, because a folder removed-* in {} has data. If its cluster is gone for good, move \
-                 the files of that folder back into the data directory, or move the folder elsewhere to begin without them",
-                dir.location().display()
-            );
-            bootstrap = decide::beside_quarantine(bootstrap);
-        }
     }
     if let Some(is_alone) = check_founders(&intent, disk, options, environment, &recoverer).await? {
         bootstrap = decide::after_lone_start(bootstrap, is_alone);
@@ -62,10 +55,17 @@ pub(super) async fn prepare<P: Program>(
 
     if let Members::SelfHealing(SelfHealing { name, list, cluster, restore, .. }) = intent.members {
         let start = StartOptions { founding: bootstrap, cluster, ..StartOptions::new(name) };
-        return Ok(Supervisor {
-            restore,
-            ..Supervisor::new(start, list, P::NAMING, dir, options, environment)
-        });
+        let supervisor =
+            Supervisor { restore, ..Supervisor::new(start, list, P::NAMING, dir, options, environment) };
+        if has_only_quarantine {
+            tracing::info!(
+                "this node only joins a cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
+                 members. Move the folder's files back on one of them, or move these folders elsewhere to go on without their data",
+                options.data_dir.display()
+            );
+            supervisor.life_cycle().remember_quarantine();
+        }
+        return Ok(supervisor);
     }
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, AfterRefusal, DiskState, ProbedPeer, Stage, Verdict};
+use super::decide::{self, AfterRefusal, DiskState, Objection, ProbedPeer, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
 use super::{PANICKED, at, when_space_allows};
@@ -201,8 +201,11 @@ impl Recoverer {
 
         let path = self.dir.location().to_owned();
         let attempt = match (objection, prepared) {
-            // It does not wait for space either: by then, the order may be out of date.
+            // If it lacks disk space, it does not wait: by then, the order may be out of date.
             (None, Err(error)) => return Err(PrepareError::Recovery(error)),
+            (Some((Objection::Majority { .. }, is_shared)), Err(error)) => {
+                Attempt::Refused(RecoveryRefusal::Unable { error, is_shared })
+            }
             (Some((objection, is_shared)), prepared) => {
                 if let Err(error) = &prepared {
                     tracing::warn!("this member cannot recover alone: {error}");

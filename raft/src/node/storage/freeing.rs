@@ -111,7 +111,7 @@ impl<S: StateMachine> Storage<S> {
     /// - It is below the critical limit, or about to be, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
-        // Entries that wait for the state machine take their space later, and no measurement has seen it.
+        // Entries that wait for the state machine take their space later, and the critical limit does not count it.
         let lacks_room =
             space == Space::Critical || (self.space.is_nearly_full() && !self.held_back.is_empty());
         let yields_to_snapshot =

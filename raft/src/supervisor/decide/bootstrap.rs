@@ -40,10 +40,25 @@ impl LifeCycle {
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;
         }
-        if !self.is_quiet() || self.is_backup_superseded(view) {
+        if !self.has_list_settled() || self.is_backup_superseded(view) {
             return Step::Listen;
         }
         Step::Form { is_alone: self.bootstraps_alone(view) }
+    }
+
+    /// A member that begins alone with a list of one name takes writes at once. Unless it is forced, it waits as an empty one does.
+    fn has_list_settled(&self) -> bool {
+        match self.options.founding {
+            Bootstrap::Restore | Bootstrap::AloneIfUnopposed => {
+                self.rounds_waited >= self.rounds_before_bootstrap()
+            }
+            _ => self.is_quiet(),
+        }
+    }
+
+    /// Quarantined files show that a cluster has existed, and may now be its only copy. An empty or restored cluster would hide that.
+    pub(crate) fn remember_quarantine(&mut self) {
+        self.has_seen_cluster |= !mutant!("quarantine-forgotten");
     }
 
     /// A cluster that has answered or called once still exists when it falls silent. Its members may only be restarting.

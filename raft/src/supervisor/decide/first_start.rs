@@ -105,11 +105,6 @@ pub(crate) fn bootstrap_policy(
     })
 }
 
-/// Quarantined files show that a cluster has existed, and may now be its only copy. An empty cluster beside them would hide that.
-pub(crate) fn beside_quarantine(policy: Bootstrap) -> Bootstrap {
-    if policy == Bootstrap::WithAll && !mutant!("quarantine-forgotten") { Bootstrap::Never } else { policy }
-}
-
 /// A member without data ends at once if waiting cannot help. A member with data serves, whatever these flags say.
 fn dead_end(intent: &BootstrapIntent, is_pinned: bool, has_backup: bool, list: &List) -> Option<DeadEnd> {
     let restores = has_backup || matches!(intent, BootstrapIntent::Restore { .. });

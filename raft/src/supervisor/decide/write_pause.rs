@@ -15,18 +15,19 @@ pub(crate) enum WritePause {
     ///
     /// The file `RESTORED` tells the next start.
     Begins,
-    /// If that file is still there.
-    IfRecorded,
+    /// It has begun alone earlier. It pauses if `RESTORED` is still there, or if it is still set to restore.
+    Resumes { is_set_to_restore: bool },
 }
 
-/// That of a member that starts with `step`.
+/// The pause of a member that starts with `step`.
 pub(crate) fn write_pause(policy: Bootstrap, view: &View, step: &Step) -> WritePause {
     match &view.own {
         // After a recovery, its disk has the only copy of all data anyway, and the others may never return.
         LocalState::Member(member) if member.parent.is_some() => WritePause::Never,
         LocalState::Member(member) if member.has_founded_alone && !mutant!("restart-ends-hold") => {
-            WritePause::IfRecorded
+            WritePause::Resumes { is_set_to_restore: policy == Bootstrap::Restore }
         }
+        // Nobody can join, and `bootstrap` has waited until this list was settled.
         LocalState::Backup if view.list.len() == 1 => WritePause::Never,
         LocalState::Backup
             if matches!(policy, Bootstrap::Restore | Bootstrap::AloneIfUnopposed)

@@ -330,6 +330,7 @@ impl<S: Service> Pods<S> {
     }
 
     pub(super) fn set_list(&self, pod: usize, list: List) {
+        self.context.log("list", || format!("p{pod} now lists {:?}", Vec::from_iter(list.keys())));
         self.disturb();
         self.configure(pod, |pod| pod.list = list);
     }

@@ -77,7 +77,9 @@ pub fn run(arguments: &Arguments) -> Ended {
         && failure.is_none()
         && !run.options.ignore_mutant
     {
-        println!("\nthe planted bug {mutant:?} has not shown: its name is misspelt, or the plan is stale");
+        println!(
+            "\nthe planted bug {mutant:?} has not shown: its name is misspelt, or the plan is stale or for another state machine"
+        );
     }
     match &failure {
         None => println!("\npassed"),
