@@ -36,7 +36,7 @@ pub(super) async fn prepare<P: Program>(
     }
     let found = recoverer.inspect().await?;
     let disk = found.state;
-    let has_only_quarantine = found.has_quarantine && !disk.is_member() && !disk.has_backup;
+    let has_quarantine = found.has_quarantine;
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
@@ -57,13 +57,16 @@ pub(super) async fn prepare<P: Program>(
         let start = StartOptions { founding: bootstrap, cluster, ..StartOptions::new(name) };
         let supervisor =
             Supervisor { restore, ..Supervisor::new(start, list, P::NAMING, dir, options, environment) };
-        if has_only_quarantine {
+        // Even if it has other files now: it may be about to finish an interrupted move.
+        if has_quarantine {
+            supervisor.life_cycle().remember_quarantine();
+        }
+        if has_quarantine && !disk.is_member() {
             tracing::info!(
-                "this node only joins a cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
-                 members. Move the folder's files back on one of them, or move these folders elsewhere to go on without their data",
+                "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
+                 members, and move these folders elsewhere. To keep their data, make one of them the data directory of its member",
                 options.data_dir.display()
             );
-            supervisor.life_cycle().remember_quarantine();
         }
         return Ok(supervisor);
     }
