@@ -329,11 +329,13 @@ impl Discovery<'_> {
             ),
             _ if self.must_announce_cluster(view) => String::from(
                 "this node has restored a backup, but a cluster has answered or called since it started. If that cluster is gone \
-                 for good, restart this node",
+                 for good, restart this node. A folder removed-* in its data directory \
+                 counts as such a cluster until you move it elsewhere, and may have the only copy of the data",
             ),
             _ if let Some(peer) = view.sights.iter().find(|it| it.has_seen_cluster) => format!(
                 "no cluster is formed, and no backup is restored: the member at {} has seen one since it started, which may have \
-                 later writes. If that cluster is gone for good, restart that member",
+                 later writes. If that cluster is gone for good, restart that member. A folder removed-* in its data directory \
+                 counts as such a cluster until you move it elsewhere, and may have the only copy of the data",
                 peer.address
             ),
             _ => format!("waiting for the other members before a cluster is formed{silent}"),

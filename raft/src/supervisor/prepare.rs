@@ -57,7 +57,7 @@ pub(super) async fn prepare<P: Program>(
         let start = StartOptions { founding: bootstrap, cluster, ..StartOptions::new(name) };
         let supervisor =
             Supervisor { restore, ..Supervisor::new(start, list, P::NAMING, dir, options, environment) };
-        // Even if it has other files now: it may be about to finish an interrupted move.
+        // This counts even if it has other files now, because it may be about to finish an interrupted move.
         if has_quarantine {
             supervisor.life_cycle().remember_quarantine();
         }

@@ -149,7 +149,7 @@ impl Service {
         let deadline = clock.now() + timeout / 2;
         while self.holds_writes() {
             if clock.now() >= deadline {
-                let what = "after a restore, the only voter takes no writes; start the other members, or take them off the list";
+                let what = "after a restore or with --restore, the only voter takes no writes; start the other members, or take them off the list";
                 return Err(ServerReason::Overloaded { what: what.to_owned() });
             }
             clock::sleep(clock, VOTER_PAUSE).await;

@@ -46,13 +46,12 @@ impl LifeCycle {
         Step::Form { is_alone: self.bootstraps_alone(view) }
     }
 
-    /// A member that begins alone with a list of one name takes writes at once. Unless it is forced, it waits as an empty one does.
+    /// With a half-written list of one name, a restored member would begin alone and take writes. So it waits as long as an empty
+    /// one, unless it is forced to begin alone anyway.
     fn has_list_settled(&self) -> bool {
         match self.options.founding {
-            Bootstrap::Restore | Bootstrap::AloneIfUnopposed => {
-                self.rounds_waited >= self.rounds_before_bootstrap()
-            }
-            _ => self.is_quiet(),
+            Bootstrap::Alone => self.is_quiet(),
+            _ => self.rounds_waited >= self.rounds_before_bootstrap(),
         }
     }
 

@@ -132,7 +132,7 @@ impl LifeCycle {
         }
     }
 
-    /// Whether a cluster has answered or called since the process started.
+    /// Whether a cluster has answered or called since the process started, or has left quarantined files here.
     #[cfg(feature = "node")]
     pub(crate) const fn has_seen_cluster(&self) -> bool {
         self.has_seen_cluster
@@ -229,6 +229,18 @@ mod tests {
             life_cycle.step(&View::new(LocalState::Recovering(claim.clone()), list.clone(), vec![old]))
         });
         assert!(matches!(steps, [Step::Listen, Step::Refuse { is_shared: false, .. }]), "{steps:?}");
+    }
+
+    #[test]
+    fn a_restored_member_waits_six_seconds_for_a_list_of_one_name_unless_it_is_forced() {
+        for (founding, rounds) in
+            [(Bootstrap::WithAll, 24), (Bootstrap::AloneIfUnopposed, 24), (Bootstrap::Alone, 6)]
+        {
+            let (options, list) = StartOptions::without_names(&[]);
+            let mut life_cycle = LifeCycle::new(StartOptions { founding, ..options });
+            let view = View::new(LocalState::Backup, list, Vec::new());
+            assert_eq!((0..99).find(|_| life_cycle.step(&view) != Step::Listen), Some(rounds));
+        }
     }
 
     #[test]
