@@ -85,7 +85,8 @@ impl fmt::Display for Waiting {
             }
             Self::ClusterExists => {
                 "waiting for a cluster to join: one has answered or called since this node started. If it is gone for good, restart \
-                 this node to form a new one"
+                 this node to form a new one. A folder removed-* in its data directory counts as such a cluster until you move it \
+                 elsewhere, and may have the only copy of the data"
             }
             Self::SeveralClusters => {
                 "waiting for a cluster to join: several answer at the listed addresses. Stop the nodes with the wrong data, and keep \
