@@ -224,9 +224,14 @@ impl Conservation {
         // This fault has taken the last file, whether its node could have found the value there or not.
         let is_filed = |census: &Census, id: u32| census.of(id).any(|copy| copy.kind == Kind::File);
         let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
+        // A start removes the files of an unfinished checkpoint, and reads their values from the log again.
+        let was_only_logged = |id: u32| {
+            before.of(id).all(|copy| !self.verified.contains(&(id, copy.node)))
+                && after.of(id).next().is_none()
+        };
         let is_destroyed = |id: &&u32| {
             self.is_owed(**id)
-                && (was_there(**id) || was_taken(**id))
+                && (was_there(**id) || was_taken(**id) || was_only_logged(**id))
                 && !after.of(**id).any(|copy| counts(**id, copy))
         };
         let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
