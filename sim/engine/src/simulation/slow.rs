@@ -5,6 +5,7 @@ use parking_lot::Mutex;
 
 use super::{HEAL_NS_MAX, MILLISECOND, Simulation};
 use crate::cluster::{Unsynced, host};
+use crate::plan::Part;
 use crate::random::Random;
 use crate::report::Failure;
 
@@ -75,7 +76,7 @@ impl Simulation {
         handovers.count
     }
 
-    /// The first write may have to wait for an election.
+    /// The first write may have to wait for an election. So may one during which the leader finds old damage in its log, and restarts.
     async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
         self.context.ambushes.record(HANDS_OVER);
         let handovers = Mutex::new(Handovers { leader: self.cluster.leader(), count: 0 });
@@ -85,12 +86,22 @@ impl Simulation {
         };
         let mut before = None;
         for _ in 0..=WRITES {
+            let leader = self.cluster.leader().map(|node| (node, self.cluster.machine(node).starts()));
+            let has_leader_restarted = || {
+                leader.is_some_and(|(node, starts)| {
+                    let machine = self.cluster.machine(node);
+                    machine.was_hit(Part::Log) && machine.starts() > starts
+                })
+            };
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             // A second write waits behind the first one.
             self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;
             let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             // This also counts the handovers, so it looks at the elections from the first write on.
-            let is_unsteady = || elections() > before.map_or(u64::MAX, |before| before + ELECTIONS_MAX);
+            let is_unsteady = || {
+                elections() > before.map_or(u64::MAX, |before| before + ELECTIONS_MAX)
+                    && !has_leader_restarted()
+            };
             let awaited = format!("a write succeeds while {what}");
             let done = self.wait(&awaited, HEAL_NS_MAX, || {
                 (written.is_finished() && second.is_finished()) || is_unsteady()
@@ -104,7 +115,9 @@ impl Simulation {
                     format!("while {what}, the leader changes again and again; {}", self.describe()),
                 ));
             }
-            before.get_or_insert_with(elections);
+            if before.is_none() || has_leader_restarted() {
+                before = Some(elections());
+            }
         }
         Ok(())
     }
