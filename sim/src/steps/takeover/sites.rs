@@ -251,7 +251,7 @@ impl Sites {
             .map(|step| (host + step) % 3 + if OLD.contains(&host) { 3 } else { 0 });
         let addresses: Vec<String> = others.map(own_address).collect();
         let endpoint = |address: &String| {
-            Endpoint::new(address, Channel::to(self.network.of_host(host), address.clone()))
+            Endpoint::new(address, Channel::to(self.network.of_host(host), address.clone()).with_pings())
         };
         let source = Source::new(addresses.iter().map(endpoint).collect(), clock);
         let source = Arc::new(source.with_user("root".to_owned(), PASSWORD.to_owned()));

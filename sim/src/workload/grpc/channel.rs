@@ -2,6 +2,7 @@
 
 use std::io;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -9,7 +10,7 @@ use http_body_util::StreamBody;
 use madsim::task::JoinHandle;
 use raft::clock::BoxFuture;
 use raft::net::Net;
-use tokio::io::BufReader;
+use tokio::io::{AsyncWriteExt, BufReader};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -22,12 +23,16 @@ use crate::workload::profile::Profile;
 /// The error of a call that never left its client.
 pub(super) const NOT_CONNECTED: &str = "the connection was refused";
 
+/// That of a real member's connections to its source.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The way from a client's host to the services of one member.
 #[derive(Clone)]
 pub struct Channel {
     net: SimNet,
     address: String,
     metadata: HeaderMap,
+    sends_pings: bool,
 }
 
 /// Stops sending a request when its response is dropped, which closes the connection.
@@ -58,7 +63,13 @@ impl Channel {
 
     /// From any host to any address.
     pub fn to(net: SimNet, address: String) -> Self {
-        Self { net, address, metadata: HeaderMap::new() }
+        Self { net, address, metadata: HeaderMap::new(), sends_pings: false }
+    }
+
+    /// Pings while it waits for a response, as a real member does with its source. So it notices a host that has lost power.
+    #[must_use]
+    pub fn with_pings(self) -> Self {
+        Self { sends_pings: true, ..self }
     }
 
     /// Adds metadata to each call, such as `token`, `hasleader` or `grpc-timeout`.
@@ -77,11 +88,21 @@ impl Channel {
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
-        let Self { net, address, metadata: mut headers } = self.with(frame::PATH, parts.uri.path());
+        let Self { net, address, metadata: mut headers, sends_pings } =
+            self.with(frame::PATH, parts.uri.path());
         headers.extend(parts.headers);
         let stream = net.connect(&address).await;
         let (from, mut to) = tokio::io::split(stream.map_err(|_| Status::unavailable(NOT_CONNECTED))?);
-        let sending = Sending(tokio::spawn(async move { frame::send(&mut to, &headers, body).await }));
+        let sending = Sending(tokio::spawn(async move {
+            frame::send(&mut to, &headers, body).await?;
+            if !sends_pings {
+                return Ok(());
+            }
+            loop {
+                madsim::time::sleep(PING_INTERVAL).await;
+                to.write_u8(frame::PING).await?;
+            }
+        }));
         let mut from = BufReader::with_capacity(1 << 10, from);
         let headers = frame::receive_headers(&mut from).await.map_err(broken)?;
         let frames = stream::try_unfold(Some((from, sending)), async |open| {

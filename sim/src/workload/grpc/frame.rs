@@ -14,6 +14,8 @@ use tonic::body::Body;
 /// Headers or trailers. The server passes connections that begin with a capital letter to its front end.
 const HEADERS: u8 = b'H';
 const DATA: u8 = b'D';
+/// A single byte after the end of a request, which the server ignores.
+pub(super) const PING: u8 = b'P';
 
 /// Frames that are ready are written together, up to this size.
 const BATCH_BYTES: usize = 1 << 10;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, Remote};
 use raft::node::Environment;
-use tokio::io::BufReader;
+use tokio::io::{AsyncReadExt, BufReader};
 use tokio::sync::mpsc;
 
 use super::frame;
@@ -110,7 +110,8 @@ async fn serve(connection: &Connection, stream: BoxStream) -> io::Result<()> {
             let _ = frames.send(frame).await;
         }
         drop(frames);
-        frame::receive(&mut from).await.map(drop)
+        while from.read_u8().await? == frame::PING {}
+        Ok(())
     };
     let answering = async {
         let (response, body) = connection.call(request).await.into_parts();
