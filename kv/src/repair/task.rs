@@ -392,13 +392,15 @@ fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Mo
         Err(_) if before.has_kept_unreadable => Ok(()),
         Err(error) => Err(error),
     };
-    if !value.may_be_here
-        && !may_be_elsewhere
-        && (keep_remains().is_ok() || raft::mutant!("unreadable-value-lost"))
-    {
-        raft::sometimes!("values/lost");
-        value.file.repair(value.slot, Repair::Lost);
-        return true;
+    let mut is_exhausted_here = !value.may_be_here;
+    if is_exhausted_here && !may_be_elsewhere {
+        if keep_remains().is_ok() || raft::mutant!("unreadable-value-lost") {
+            raft::sometimes!("values/lost");
+            value.file.repair(value.slot, Repair::Lost);
+            return true;
+        }
+        // Its file may have become unreadable since the search. Only a new search notes that, so that the file is kept aside.
+        is_exhausted_here = raft::mutant!("unreadable-after-search");
     }
     let since = before.since.unwrap_or(now);
     let is_overdue = now.since(since) >= PATIENCE;
@@ -414,8 +416,7 @@ fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Mo
         && !raft::mutant!("unreadable-for-ever")
         && dir.remains.keep_unreadable(value.position(), &value.unreadable).is_ok();
     let has_kept_unreadable = before.has_kept_unreadable || keeps_unreadable;
-    let search =
-        Search { since: Some(since), is_overdue, is_exhausted_here: !value.may_be_here, has_kept_unreadable };
+    let search = Search { since: Some(since), is_overdue, is_exhausted_here, has_kept_unreadable };
     value.file.repair(value.slot, Repair::Wanted(search));
     false
 }
