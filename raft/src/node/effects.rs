@@ -101,7 +101,7 @@ impl<S: StateMachine> EventLoop<S> {
     /// A member lost its state and asks for a snapshot. Any node can help if it has applied enough, because applied
     /// entries are committed no matter which node leads.
     pub(super) fn on_snapshot_wanted(&mut self, peer: NodeId, at_least: Index) {
-        if self.storage.can_help(peer, at_least) {
+        if self.storage.can_help(peer, at_least) && !crate::mutant!("lost-state-unanswered") {
             tracing::info!(%peer, %at_least, "sending a snapshot to a member that lost its state");
             self.send_snapshot(peer, at_least);
         }

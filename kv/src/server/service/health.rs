@@ -204,6 +204,9 @@ impl Service {
         if raft::mutant!("successor-damaged") {
             return Some(Obstacle::LogDamaged);
         }
+        if raft::mutant!("successor-stalled") {
+            return Some(Obstacle::DiskStalled);
+        }
         if raft::mutant!("successor-full") {
             return Some(Obstacle::ShortOfSpace);
         }
