@@ -1,7 +1,8 @@
 //! Takes a leader's entries as far as the disk has space, and reports when they have outdated the last measurement of that space.
 
 use super::event_loop::EventLoop;
-use crate::core::{Entry, Message, MessageBody, RoleName};
+use super::storage::space::Window;
+use crate::core::{Entry, Message, MessageBody, RoleName, Space};
 use crate::state_machine::StateMachine;
 
 impl<S: StateMachine> EventLoop<S> {
@@ -33,6 +34,15 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
+    /// The backlog of a following voter, if applying it might use the cleanup reserve.
+    pub(super) fn oversized_backlog_bytes(&self) -> Option<u64> {
+        let bytes = self.voter_space.backlog_bytes();
+        let is_oversized = matches!(self.storage.window(), Window::Bytes(window_bytes) if bytes > window_bytes)
+            && self.raft.role() != RoleName::Leader
+            && self.raft.configuration().is_voter(self.options.core.id);
+        (is_oversized && !crate::mutant!("slow-follower-ample")).then_some(bytes)
+    }
+
     /// Returns whether this node waits for a measurement, and asks for that when it is due.
     fn update_backlog(&mut self) -> bool {
         // A leader's write window already bounds what it has not measured.
@@ -51,7 +61,8 @@ impl<S: StateMachine> EventLoop<S> {
             is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
             is_due = self.learner_space.is_measurement_due(applied);
         }
-        if is_unmeasured && is_due {
+        let becomes_low = self.raft.space() == Space::Ample && self.oversized_backlog_bytes().is_some();
+        if (is_unmeasured && is_due) || becomes_low {
             self.storage.measure_soon();
         }
         is_unmeasured

@@ -41,6 +41,8 @@ const SMALL_MEMBER_PER_MILLE: u32 = 80;
 /// In how many of 1,000 such runs it loses power while it discards its state, and about how many disk calls that takes.
 const INTERRUPTED_PER_MILLE: u32 = 600;
 const DISCARD_CALLS: u64 = 30;
+/// How many of 1,000 other runs fill the disks beside a slow follower.
+const SLOW_FOLLOWER_PER_MILLE: u32 = 30;
 /// The keys and values of one transaction.
 const BATCH_BYTES: usize = 2_000;
 /// A burst has this many transactions at once. Their 300 KB are more than any low limit that is drawn.
@@ -82,6 +84,7 @@ struct Filling<'a> {
     deleted: &'static str,
     /// The member with a smaller disk. It fills up first, and falls behind.
     small_member: Option<u8>,
+    has_slow_follower: bool,
 }
 
 /// A way to fill or free the disks that needs its own options on the members.
@@ -123,17 +126,18 @@ impl HarshSteps<'_> {
         let variant = Variant::of(&self.context);
         let small_member = self.draw_small_member(members, variant);
         let is_drawn = random.chance(CHECKED_PER_MILLE) || variant.is_some() || small_member.is_some();
+        let has_slow_follower = !is_drawn
+            && members.len() >= 3
+            && Random::stream(self.context.seed, "a slow follower").chance(SLOW_FOLLOWER_PER_MILLE);
         // The size of sled's files differs between two runs of a seed, so they cannot count against the simulated disk.
-        if !is_drawn || scenario.store != StoreKind::Memory || !scenario.leaders_can_last() {
+        if !(is_drawn || has_slow_follower)
+            || scenario.store != StoreKind::Memory
+            || !scenario.leaders_can_last()
+        {
             return Ok(());
         }
         let (key_bytes, value_bytes) = *random.pick(&SHAPES);
-        let mut neighbour =
-            *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
-        let is_leader_filled = Random::stream(self.context.seed, "a full leader").chance(300);
-        if is_leader_filled && members.len() >= 3 && !matches!(neighbour, Neighbour::Nothing) {
-            neighbour = Neighbour::FillsLeader;
-        }
+        let mut neighbour = self.draw_neighbour(members, &mut random);
         let mut filling = Filling {
             steps: self,
             members,
@@ -145,6 +149,7 @@ impl HarshSteps<'_> {
             batches: 1,
             variant,
             small_member,
+            has_slow_follower,
         };
         if let Some(variant) = variant {
             if variant == Variant::RareSnapshots {
@@ -159,6 +164,8 @@ impl HarshSteps<'_> {
             if random.chance(400) {
                 (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
             }
+        } else if has_slow_follower {
+            neighbour = Neighbour::Nothing;
         } else if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
             filling.deleted = EIGHTH_PREFIX;
             if random.chance(400) {
@@ -207,6 +214,15 @@ impl HarshSteps<'_> {
         Ok(())
     }
 
+    fn draw_neighbour(&self, members: &BTreeSet<u8>, random: &mut Random) -> Neighbour {
+        let neighbour = *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
+        let is_leader_filled = Random::stream(self.context.seed, "a full leader").chance(300);
+        if is_leader_filled && members.len() >= 3 && !matches!(neighbour, Neighbour::Nothing) {
+            return Neighbour::FillsLeader;
+        }
+        neighbour
+    }
+
     /// The other members must be a majority.
     fn draw_small_member(&self, members: &BTreeSet<u8>, variant: Option<Variant>) -> Option<u8> {
         let mut random = Random::stream(self.context.seed, "a small member");
@@ -242,7 +258,11 @@ impl Filling<'_> {
         if self.variant == Some(Variant::Rewrites) {
             self.rewrite_values(3 * low_bytes).await?;
         }
-        self.fill().await?;
+        if self.has_slow_follower {
+            self.fill_beside_slow_follower().await?;
+        } else {
+            self.fill().await?;
+        }
         let capacity = |node: &u8| (*node, self.steps.cluster.machine(*node).disk().capacity_bytes());
         let capacities: BTreeMap<u8, Option<u64>> = self.members.iter().map(capacity).collect();
         match neighbour {
@@ -428,6 +448,27 @@ impl Filling<'_> {
         }
         self.steps.note(&format!("up to {written} keys are written"));
         Ok(())
+    }
+
+    /// The leader's minority has space without end. So the leader takes writes for as long as the slow follower reports space.
+    async fn fill_beside_slow_follower(&self) -> Result<(), Failure> {
+        let cluster = &self.steps.cluster;
+        let leader = cluster.leader();
+        let mut nodes = Vec::from_iter(self.members.iter().copied());
+        nodes.sort_by_key(|node| Some(*node) != leader);
+        let (minority, others) = nodes.split_at((nodes.len() - 1) / 2);
+        self.set_free(&minority.iter().copied().collect(), None);
+        let worker = *Random::stream(self.steps.context.seed, "a slow worker").pick(&["apply", "wal"]);
+        self.steps.note(&format!(
+            "the nodes {minority:?} have large disks, and the worker {worker} of n{} is slow",
+            others[0]
+        ));
+        // The members must know the size of their disks first.
+        self.pause(2 * SECOND).await?;
+        cluster.machine(others[0]).delay_worker(worker, 10 * SECOND);
+        self.fill().await?;
+        cluster.machine(others[0]).delay_worker(worker, 0);
+        self.pause(12 * SECOND).await
     }
 
     async fn renew_lease(&self) {

@@ -67,7 +67,7 @@ pub struct Machine {
     pub last_stop: Option<String>,
     /// Its background jobs stand still until this time.
     held_until_ns: Arc<AtomicU64>,
-    measurement_ns: Arc<AtomicU64>,
+    delays: crate::env::blocking::WorkerDelays,
     starts: u32,
     /// How long the node stays down after its disk lost power between two calls.
     down_ns: u64,
@@ -149,7 +149,7 @@ impl Machine {
             sync_ns: Arc::default(),
             last_stop: None,
             held_until_ns: Arc::default(),
-            measurement_ns: Arc::default(),
+            delays: Arc::default(),
             starts: 0,
             down_ns: 0,
             state: if node <= context.scenario.nodes { MachineState::InUse } else { MachineState::Spare },
@@ -438,7 +438,12 @@ impl Machine {
 
     /// Delays each measurement of the free space by this much.
     pub fn delay_measurements(&self, ns: u64) {
-        self.measurement_ns.store(ns, Ordering::Relaxed);
+        self.delay_worker("space", ns);
+    }
+
+    /// Delays each job of a worker by this much.
+    pub fn delay_worker(&self, name: &'static str, ns: u64) {
+        self.delays.lock().insert(name, ns);
     }
 
     pub(crate) fn start(
@@ -576,7 +581,7 @@ impl Machine {
             blocking: Arc::new(
                 blocking
                     .of_machine(self.faults.clone(), Arc::clone(&self.held_until_ns))
-                    .with_measurements_of(Arc::clone(&self.measurement_ns))
+                    .with_delays(Arc::clone(&self.delays))
                     .with_syncs_of(Arc::clone(&self.sync_ns)),
             ),
         }

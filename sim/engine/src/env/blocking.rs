@@ -52,9 +52,11 @@ pub struct SimBlocking {
     held_until_ns: Arc<AtomicU64>,
     /// The time that each job takes in addition if it syncs.
     sync_ns: Arc<AtomicU64>,
-    /// The same for each measurement of the free space.
-    measurement_ns: Arc<AtomicU64>,
+    delays: WorkerDelays,
 }
+
+/// The time that each job takes in addition, by the name of its worker.
+pub(crate) type WorkerDelays = Arc<Mutex<std::collections::BTreeMap<&'static str, u64>>>;
 
 struct Preemption {
     random: Random,
@@ -106,7 +108,7 @@ impl SimBlocking {
             faults: None,
             held_until_ns: Arc::default(),
             sync_ns: Arc::default(),
-            measurement_ns: Arc::default(),
+            delays: Arc::default(),
         }
     }
 
@@ -120,9 +122,8 @@ impl SimBlocking {
         Self { sync_ns, ..self }
     }
 
-    /// Makes each measurement of the free space take this much longer.
-    pub(crate) fn with_measurements_of(self, measurement_ns: Arc<AtomicU64>) -> Self {
-        Self { measurement_ns, ..self }
+    pub(crate) fn with_delays(self, delays: WorkerDelays) -> Self {
+        Self { delays, ..self }
     }
 
     fn run(&self, worker: &'static str, (number, job): (u64, Job)) {
@@ -208,9 +209,9 @@ impl Blocking for SimBlocking {
                 if sync_ns > 0 && SYNCING.contains(&name) {
                     workers.time.sleep(random.between(sync_ns - sync_ns / 8, sync_ns)).await;
                 }
-                let measurement_ns = workers.measurement_ns.load(Ordering::Relaxed);
-                if measurement_ns > 0 && name == "space" {
-                    workers.time.sleep(measurement_ns).await;
+                let delay_ns = workers.delays.lock().get(name).copied().unwrap_or(0);
+                if delay_ns > 0 {
+                    workers.time.sleep(delay_ns).await;
                 }
                 while workers.held_until_ns.load(Ordering::Relaxed) > workers.time.now_ns()
                     && !["wal", "apply"].contains(&name)
