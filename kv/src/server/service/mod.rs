@@ -27,6 +27,7 @@ mod range_pages;
 mod range_parts;
 mod read;
 mod released;
+mod standstill;
 mod status;
 mod survey;
 pub(super) mod tokens;

@@ -2,13 +2,14 @@
 //!
 //! The age of a token is measured in cluster time, which all members share. That time advances only with commands, so the
 //! leader of an idle cluster proposes empty ones while authentication is enabled. Each member remembers for itself when it has
-//! last seen a token.
+//! last seen a token. `standstill` covers the time in which no command fits on the disks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
+use super::standstill::Standstill;
 use crate::auth::{Audience, Auth, AuthSettings, Rule, TokenIssuer, TokenTtl, as_issued};
 use crate::command::{AuthError, Caller};
 use crate::server::local::Attached;
@@ -35,12 +36,16 @@ struct State {
     used_ms: BTreeMap<Bytes, u64>,
     /// When expired ones were last removed.
     swept_ms: u64,
+    standstill: Standstill,
 }
 
 impl State {
     /// Uses a token, unless it has expired.
     fn renew(&mut self, token: &[u8], signed_ms: u64, now_ms: u64) -> bool {
         let ttl = self.settings.token_ttl();
+        if !self.standstill.renew(token, signed_ms, ttl) {
+            return false;
+        }
         let is_alive =
             |since_ms: u64| now_ms.saturating_sub(since_ms) <= ttl.ms().saturating_add(precision_ms(ttl));
         // Clients that log in for each request need no memory.
@@ -75,6 +80,11 @@ impl Tokens {
 
     pub(crate) fn set_settings(&self, settings: AuthSettings) {
         self.lock().settings = settings;
+    }
+
+    /// See [`Standstill::observe`].
+    pub(crate) fn observe_time(&self, cluster_time_ms: u64, led_ms: u64) {
+        self.lock().standstill.observe(cluster_time_ms, led_ms);
     }
 
     /// Returns the caller that a token stands for, if it is valid.
@@ -112,8 +122,9 @@ impl Attached {
     }
 
     /// Signs a token now. Authentication must be enabled.
-    pub(crate) fn sign(&self, auth: &Auth, caller: Caller) -> Bytes {
-        auth.sign(caller, self.reader.cluster_time_ms(), self.audience())
+    pub(crate) fn sign(&self, tokens: &Tokens, auth: &Auth, caller: Caller) -> Bytes {
+        let signed_ms = tokens.lock().standstill.signing_time_ms(self.reader.cluster_time_ms());
+        auth.sign(caller, signed_ms, self.audience())
     }
 
     /// Finds the caller of a request with this rule, by the users in `auth`.
@@ -149,7 +160,11 @@ impl Attached {
     /// A token for requests to other members. Empty if they need none.
     pub(crate) fn member_token(&self) -> Bytes {
         let auth = self.reader.auth();
-        if auth.is_enabled() { self.sign(&auth, Caller::Cluster) } else { Bytes::new() }
+        if auth.is_enabled() {
+            auth.sign(Caller::Cluster, self.reader.cluster_time_ms(), self.audience())
+        } else {
+            Bytes::new()
+        }
     }
 }
 
@@ -191,6 +206,23 @@ mod tests {
         let valid =
             [0, 50, 100, 103].map(|seconds| tokens.check(&auth, &token, seconds * 1_000, HERE).is_ok());
         assert_eq!(valid, [true, true, true, false]);
+    }
+
+    #[test]
+    fn tokens_expire_while_cluster_time_stands_still() {
+        for (ttl, lives_by_use) in [(TokenTtl::Idle(TTL), true), (TokenTtl::Fixed(TTL), false)] {
+            let tokens = tokens(ttl);
+            let is_valid = |token: &str, signed_ms| tokens.lock().renew(token.as_bytes(), signed_ms, 0);
+            tokens.observe_time(0, 60_000);
+            assert!(is_valid("used", 0));
+            tokens.observe_time(0, 60_000);
+            assert_eq!((is_valid("used", 0), is_valid("unused", 0)), (lives_by_use, false));
+
+            let signed_ms = tokens.lock().standstill.signing_time_ms(0);
+            assert!(is_valid("new", signed_ms));
+            tokens.observe_time(0, 101_000);
+            assert!(!is_valid("new", signed_ms));
+        }
     }
 
     #[test]

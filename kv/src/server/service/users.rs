@@ -72,7 +72,7 @@ impl Access<'_> {
         if let Err(error) = node.reader.cluster_version().require(ClusterVersion::V3, feature) {
             self.service.unbound_tokens.call_once(|| tracing::warn!("{error}"));
         }
-        Ok(node.sign(&auth, caller))
+        Ok(node.sign(&service.tokens, &auth, caller))
     }
 
     /// Under a leader that does not advance cluster time by itself, the commands of the session do.

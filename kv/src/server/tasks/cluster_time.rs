@@ -44,8 +44,16 @@ pub(crate) async fn age_tokens(service: Weak<Service>) {
             // If it is lost, the next one advances the time.
             drop(strong.local.propose_at(cluster_time_ms, &NO_OP));
         }
+        let sleep_ms = pause_ms.min(60_000);
+        if let Ok(node) = strong.local.ready() {
+            let should_advance =
+                node.reader.auth().is_enabled() && node.raft.leadership().borrow().leader.is_some();
+            strong
+                .tokens
+                .observe_time(node.reader.cluster_time_ms(), if should_advance { sleep_ms } else { 0 });
+        }
         let clock = Arc::clone(&strong.local.clock);
         drop(strong);
-        clock::sleep(&*clock, Duration::from_millis(pause_ms.min(60_000))).await;
+        clock::sleep(&*clock, Duration::from_millis(sleep_ms)).await;
     }
 }

@@ -23,7 +23,8 @@ fn the_token_of_a_member_is_refused_at_the_port_for_clients() {
         enable_users(&api).await;
         let (attached, auth) = (service.local.node().unwrap(), node.reader().auth());
         let root = auth.caller("root").unwrap();
-        let (of_member, of_root) = (attached.member_token(), attached.sign(&auth, root.clone()));
+        let (of_member, of_root) =
+            (attached.member_token(), attached.sign(&service.tokens, &auth, root.clone()));
         let proof = crate::server::Proof::MemberToken(&of_member);
         assert_eq!(
             attached.identify(&service.tokens, &auth, crate::auth::Rule::Keys, proof),

@@ -1,0 +1,61 @@
+//! Lets tokens expire while cluster time stands still under a leader, because the disks are too full for any entry.
+//!
+//! Reads go on then, so each member measures the standstill with its own clock. The members do not agree on when it began. So a token
+//! that was signed during it ages from the moment at which this member first sees it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::auth::TokenTtl;
+
+/// A shorter standstill ends no token. It may only be a member that catches up.
+const PATIENCE_MS: u64 = 10_000;
+
+const SECOND_MS: u64 = 1_000;
+
+/// The maximum number of tokens that are remembered.
+const TOKENS_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(super) struct Standstill {
+    cluster_time_ms: u64,
+    /// For how long cluster time has had that value under a leader.
+    length_ms: u64,
+    /// The `length_ms` from which each token ages.
+    ages_from_ms: BTreeMap<Bytes, u64>,
+}
+
+impl Standstill {
+    /// `led_ms` have passed under a leader since the last call.
+    pub(super) fn observe(&mut self, cluster_time_ms: u64, led_ms: u64) {
+        if cluster_time_ms == self.cluster_time_ms {
+            self.length_ms += led_ms;
+        } else {
+            *self = Self { cluster_time_ms, ..Self::default() };
+        }
+    }
+
+    /// The time for a new token. It grows by a millisecond each second, or a new login would get its expired token again.
+    pub(super) fn signing_time_ms(&self, cluster_time_ms: u64) -> u64 {
+        cluster_time_ms.max(self.cluster_time_ms + self.length_ms / SECOND_MS)
+    }
+
+    /// Uses a token, unless it has expired during the standstill.
+    pub(super) fn renew(&mut self, token: &[u8], signed_ms: u64, ttl: TokenTtl) -> bool {
+        if self.length_ms < SECOND_MS || raft::mutant!("standstill-keeps-tokens") {
+            return true;
+        }
+        let known_ms = self.ages_from_ms.get(token).copied();
+        let is_older = signed_ms <= self.cluster_time_ms;
+        let from_ms = known_ms.unwrap_or(if is_older { SECOND_MS } else { self.length_ms });
+        if self.length_ms - from_ms > ttl.ms().max(PATIENCE_MS) {
+            return false;
+        }
+        if known_ms.is_some() || self.ages_from_ms.len() < TOKENS_MAX {
+            let from_ms = if matches!(ttl, TokenTtl::Fixed(_)) { from_ms } else { self.length_ms };
+            self.ages_from_ms.insert(Bytes::copy_from_slice(token), from_ms);
+        }
+        true
+    }
+}
