@@ -65,7 +65,7 @@ impl HaltMarker {
     /// Writes the file, durably.
     ///
     /// # Errors
-    /// The disk failed or is full. A full one gets an empty file if that fits, which halts the member too.
+    /// The disk failed or is full. A full one gets a file without the text, which halts the member too.
     pub fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let text = format!("conflict 1 {incarnation:016x}\n{}\n{}\n", self.addresses.join(" "), self.reason);
         let write = || datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], text.as_bytes());
@@ -74,7 +74,7 @@ impl HaltMarker {
             && Self::load(disk, dir, incarnation)?.is_none()
             && !crate::mutant!("full-disk-forgets-halt")
         {
-            datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], &[])?;
+            store_placeholder(disk, dir)?;
         }
         stored
     }
@@ -98,6 +98,17 @@ impl HaltMarker {
             self.reason,
             dir.display()
         )
+    }
+}
+
+/// An empty file needs no space, but an inode. Without one, the copy of the identity takes the name. The next node writes that copy again.
+fn store_placeholder(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    match datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], &[]) {
+        Err(error) if datadir::is_disk_full(&error) => {
+            disk.rename(&dir.join(datadir::IDENTITY_COPY), &dir.join(CONFLICT)).map_err(|_| error)?;
+            disk.sync_dir(dir)
+        }
+        stored => stored,
     }
 }
 
