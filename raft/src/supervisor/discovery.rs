@@ -338,6 +338,9 @@ impl Discovery<'_> {
                  counts as such a cluster until you move it elsewhere, and may have the only copy of the data",
                 peer.address
             ),
+            _ if view.list.len() == 1 => String::from(
+                "waiting a few seconds before a cluster of one is formed, in case the list is incomplete",
+            ),
             _ => format!("waiting for the other members before a cluster is formed{silent}"),
         }
     }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::decide::{self, Bootstrap, BootstrapIntent, DiskState, LoneOrder, LoneStart, Stage, StartOptions};
+use super::decide::{
+    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, LoneOrder, LoneStart, Stage, StartOptions,
+};
 use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
@@ -90,7 +92,13 @@ async fn judge_flags(
         let read = Arc::clone(&healing.list);
         list = recoverer.on_worker(move || read()).await??;
     }
-    let policy = decide::bootstrap_policy(intent, name, *cluster, disk, &list)?;
+    let policy = match decide::bootstrap_policy(intent, name, *cluster, disk, &list) {
+        Err(dead_end @ DeadEnd::UnlistedRestorer(_)) => {
+            let peers = recoverer.probe(&Vec::from_iter(list.into_values())).await;
+            decide::without_restorer(dead_end, &peers)?
+        }
+        policy => policy?,
+    };
     match intent {
         BootstrapIntent::Restore { .. } if disk.is_member() => {
             tracing::info!("--restore does nothing, because this member has data");

@@ -78,6 +78,11 @@ pub enum DeadEnd {
     AloneWithBackups(String),
 }
 
+/// `--restore` may stay on after the member that it names was retired. An empty member then joins, if the cluster answers.
+pub(crate) fn without_restorer(dead_end: DeadEnd, peers: &[ProbedPeer]) -> Result<Bootstrap, DeadEnd> {
+    if peers.iter().any(|peer| peer.cluster.is_some()) { Ok(Bootstrap::Never) } else { Err(dead_end) }
+}
+
 /// Which cluster the member `name` may bootstrap. That matters for a member with data too: it is empty after a quarantine.
 pub(crate) fn bootstrap_policy(
     intent: &BootstrapIntent,
@@ -258,6 +263,18 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_retired_restorer_keeps_no_member_from_joining() {
+        let dead_end = DeadEnd::UnlistedRestorer("a".to_owned());
+        let beside = |cluster| {
+            without_restorer(
+                dead_end.clone(),
+                &[ProbedPeer::new(String::new(), super::super::NO_ID, cluster)],
+            )
+        };
+        assert_eq!([beside(Some(7)), beside(None)], [Ok(Bootstrap::Never), Err(dead_end)]);
     }
 
     #[test]

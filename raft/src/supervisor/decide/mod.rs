@@ -61,7 +61,7 @@ use crate::core::NodeId;
 pub use first_start::{BootstrapIntent, DeadEnd, LeftOut};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
-    lone_start, manual_start,
+    lone_start, manual_start, without_restorer,
 };
 pub use members::{Naming, Situation};
 pub(crate) use recovery_request::{AfterRefusal, REFUSALS_MAX, Verdict, after_refusal, judge_request};
