@@ -45,6 +45,9 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     if !crate::mutant!("empty-halt-outlives-recovery") && !crate::mutant!("hold-outlives-recovery") {
         datadir::HaltMarker::end(&**dir.disk(), dir.path()).map_err(failed(dir))?;
     }
+    // A recovery ends the pause of writes after a restore.
+    remove::file(&**dir.disk(), &dir.path().join(datadir::RESTORED_ALONE), Replacement::NoData)
+        .map_err(failed(dir))?;
     Ok(cluster)
 }
 

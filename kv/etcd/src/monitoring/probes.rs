@@ -154,6 +154,9 @@ impl Probes {
                 "serializable_read" => self.reads(Consistency::Serializable).await,
                 "non_learner" => self.api.monitor().role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),
                 "takes_writes" if !self.api.follow().takes_writes() => Err(kv::follow::NO_WRITES.to_owned()),
+                "takes_writes" if health.has(Obstacle::AwaitsVoter) => {
+                    Err(format!("this member {}", Obstacle::AwaitsVoter))
+                }
                 _ => Ok(()),
             };
             match checked {
