@@ -7,7 +7,7 @@ pub use kv_client::internal::{change_check, cluster_health, health};
 
 use crate::auth::Auth;
 pub use crate::recovery::scratch::temporary_store_bytes;
-pub use crate::server::program::{Host, supervise};
+pub use crate::server::program::{Host, preflight, supervise};
 pub use crate::server::service::health::{
     healing_obstacle, health_reports, is_stranded, own_health, set_follower_health, until_stranded,
     why_no_promotion,

@@ -18,7 +18,7 @@ use raft::disk::{Disk, RealDisk};
 use raft::formation::Inquirer;
 use raft::identity::ClusterId;
 use raft::lifecycle::Objection;
-use raft::supervisor::{Preflight, opponents};
+use raft::supervisor::opponents;
 use raft::transport::PeerOptions;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -165,10 +165,7 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
 async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
     let peers = Arc::new(PeerNet { net: NodeNet::default(), uses_tls: false });
     let inquirer = Inquirer::new(Arc::new(RealClock), peers, PeerOptions::default());
-    let survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
-    let preflight = Preflight::new(plan.cluster, survivors, plan.last.entry, &plan.configuration)
-        .also_at(&opponents(&RealDisk, chosen_dir(plan)))
-        .at_once();
+    let preflight = kv::internal::preflight(plan).also_at(&opponents(&RealDisk, chosen_dir(plan))).at_once();
     let Some((objection, _)) = preflight.run(&RealClock, &inquirer).await else { return Ok(()) };
     let advice = match objection {
         Objection::Majority { .. } | Objection::Led { .. } => {

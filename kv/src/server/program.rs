@@ -191,7 +191,9 @@ fn with_advice(error: RecoveryError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, message)
 }
 
-pub(super) fn preflight(plan: &Plan) -> Preflight {
+/// The check before a recovery with this plan.
+#[must_use]
+pub fn preflight(plan: &Plan) -> Preflight {
     let survivors = plan.survivors.iter().map(|survivor| survivor.member).collect();
     Preflight::new(plan.cluster, survivors, plan.last.entry, &plan.configuration)
 }
