@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
@@ -63,12 +63,17 @@ pub(crate) fn append_to(path: &str) -> io::Result<()> {
 
 /// Writes a line that ends with a line break, after all earlier ones.
 pub(crate) fn write_line(line: &[u8]) {
-    static WRITER: Once = Once::new();
+    static HAS_WRITER: OnceLock<bool> = OnceLock::new();
     #[expect(
         clippy::disallowed_methods,
         reason = "the program is not simulated, and logs before it has workers"
     )]
-    WRITER.call_once(|| drop(std::thread::spawn(write_backlog)));
+    let start_writer = || std::thread::Builder::new().spawn(write_backlog).is_ok();
+    if !HAS_WRITER.get_or_init(start_writer) {
+        // The line may be the one that explains the lack of memory or threads.
+        let _ = io::stderr().write_all(line);
+        return;
+    }
 
     let mut backlog = lock();
     if backlog.unwritten_bytes >= BACKLOG_BYTES_MAX {

@@ -14,6 +14,7 @@ use rustix::fs::{Dir, Mode, OFlags, openat};
 use rustix::process::geteuid;
 
 const ROOT: u32 = 0;
+const GROUP_MAY_WRITE: u32 = 0o020;
 /// File systems round their times.
 const TIME_TOLERANCE: Duration = Duration::from_secs(2);
 
@@ -32,6 +33,16 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
     ))
 }
 
+/// A directory of root that another group may write, as with Kubernetes' `fsGroup`, does not say which user the member has.
+fn group_warning(path: &Path, dir: &Metadata) -> Option<String> {
+    let group = dir.gid();
+    let is_shared = dir.uid() == ROOT && group != ROOT && dir.mode() & GROUP_MAY_WRITE != 0;
+    (geteuid().is_root() && is_shared).then(|| {
+        let path = path.display();
+        format!("group {group} may write {path}, but only root can read the new files; before a member runs as another user: chown -R USER {path}")
+    })
+}
+
 /// Gives the files that root has written into a data directory to the directory's owner when it is dropped, so also after a failure.
 ///
 /// That owner can change the directory meanwhile, and must not get any other file of root in this way. So the directory stays open, no
@@ -47,9 +58,8 @@ pub(crate) struct ForOwner<'a> {
 impl<'a> ForOwner<'a> {
     pub(crate) fn new(path: &'a Path) -> Self {
         let dir = File::open(path).ok();
-        if dir.is_none()
-            && let Some(warning) = warning(path)
-        {
+        let warning = path.metadata().map_or_else(|_| warning(path), |found| group_warning(path, &found));
+        if let Some(warning) = warning {
             tracing::warn!("{warning}");
         }
         Self {
