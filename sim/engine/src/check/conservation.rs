@@ -226,7 +226,8 @@ impl Conservation {
         let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
         // A start removes the files of an unfinished checkpoint, and reads their values from the log again.
         let was_only_logged = |id: u32| {
-            before.of(id).all(|copy| !self.verified.contains(&(id, copy.node)))
+            before.of(id).all(|copy| copy.kind == Kind::Log)
+                && self.verified.range((id, 0)..=(id, u8::MAX)).next().is_none()
                 && after.of(id).next().is_none()
         };
         let is_destroyed = |id: &&u32| {

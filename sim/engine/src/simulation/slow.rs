@@ -17,6 +17,8 @@ const CHECKED_PER_MILLE: u32 = 400;
 /// So many pairs of writes must succeed one after the other, with at most so many elections.
 const WRITES: u32 = 8;
 const ELECTIONS_MAX: u64 = 2;
+/// So many more may follow a leader's stop, until the timeouts have adapted.
+const FAILOVER_ELECTIONS_MAX: u64 = 4;
 
 /// The timeouts of connections are shorter here than on a real node. A round trip must fit.
 const ROUND_TRIP_NS_MAX: u64 = 240 * MILLISECOND;
@@ -90,7 +92,8 @@ impl Simulation {
             let has_leader_restarted = || {
                 leader.is_some_and(|(node, starts)| {
                     let machine = self.cluster.machine(node);
-                    machine.was_hit(Part::Log) && machine.starts() > starts
+                    let names_log = machine.last_stop.as_ref().is_some_and(|why| why.contains(".wal"));
+                    machine.was_hit(Part::Log) && names_log && machine.starts() > starts
                 })
             };
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
@@ -99,8 +102,8 @@ impl Simulation {
             let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             // This also counts the handovers, so it looks at the elections from the first write on.
             let is_unsteady = || {
-                elections() > before.map_or(u64::MAX, |before| before + ELECTIONS_MAX)
-                    && !has_leader_restarted()
+                let allowed = ELECTIONS_MAX + if has_leader_restarted() { FAILOVER_ELECTIONS_MAX } else { 0 };
+                before.is_some_and(|before| elections() > before + allowed)
             };
             let awaited = format!("a write succeeds while {what}");
             let done = self.wait(&awaited, HEAL_NS_MAX, || {
