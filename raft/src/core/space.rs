@@ -79,6 +79,25 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if self.has_quorum_space(leader, Growth::Grows))
     }
 
+    /// Whether this node leads, and the voters with ample space are a quorum only with one that lacks more than `bytes_max` of the
+    /// committed entries.
+    #[cfg(feature = "node")]
+    pub(crate) fn quorum_with_space_lags(&self, bytes_max: u64) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        if self.shared.space == Space::Ample && leader.progress.values().all(|it| it.space == Space::Ample) {
+            return false;
+        }
+        let has_space = |id| self.answers_lately(leader, id) && self.space_of(leader, id) == Space::Ample;
+        let is_near = |progress: &Progress| {
+            progress.matched >= self.shared.log.released()
+                && self.in_memory(progress.matched, self.commit()).1 <= bytes_max
+        };
+        let keeps_up = |id| id == self.shared.id() || leader.progress.get(&id).is_some_and(is_near);
+        let configuration = self.shared.configurations.current();
+        quorum::agrees(configuration, has_space)
+            && !quorum::agrees(configuration, |id| has_space(id) && keeps_up(id))
+    }
+
     /// Whether a quorum has enough space for such a command.
     pub(super) fn has_quorum_space(&self, leader: &Leader, growth: Growth) -> bool {
         let others = || leader.progress.values().map(|progress| progress.space);

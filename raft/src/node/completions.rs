@@ -129,18 +129,12 @@ impl<S: StateMachine> EventLoop<S> {
         self.window.measured(self.storage.measured_through());
         self.learner_space.measured(self.storage.measured_through());
         self.voter_space.measured(self.storage.measured_through());
-        let Some(mut space) = self.storage.measured(free_bytes) else { return };
-        let backlog_bytes = self.oversized_backlog_bytes();
-        if backlog_bytes.is_some() {
-            space = space.max(Space::Low);
-        }
+        let Some(space) = self.storage.measured(free_bytes) else { return };
         let before = self.raft.space();
         let id = self.options.core.id;
         let missing_bytes = self.storage.missing_bytes();
         match space.cmp(&before) {
-            Ordering::Greater => {
-                tracing::warn!(%id, ?space, free_bytes, missing_bytes, backlog_bytes, "disk space is low")
-            }
+            Ordering::Greater => tracing::warn!(%id, ?space, free_bytes, missing_bytes, "disk space is low"),
             Ordering::Less => {
                 tracing::info!(%id, ?space, free_bytes, missing_bytes, "disk space has recovered")
             }

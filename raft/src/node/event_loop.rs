@@ -13,9 +13,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
 use crate::clock::{BoxFuture, Monotonic, SharedClock};
-use crate::core::{
-    Growth, Index, Message, MessageBody, Raft, ReadyNumber, Reason, RoleName, SnapshotOutcome,
-};
+use crate::core::{Index, Message, MessageBody, Raft, ReadyNumber, Reason, RoleName, SnapshotOutcome};
 use crate::snapshot::SnapshotFile;
 use crate::state_machine::StateMachine;
 use crate::transport::{Incoming, IncomingReceiver};
@@ -36,7 +34,6 @@ use super::priorities::Priorities;
 use super::recorder::Recorder;
 use super::removal::Removal;
 use super::status::NodeStatus;
-use super::storage::space::Window;
 use super::storage::{Completion, Storage};
 use super::voter_space::VoterSpace;
 use super::write_window::{Proposal, WriteWindow};
@@ -250,6 +247,7 @@ impl<S: StateMachine> EventLoop<S> {
         let oldest_write = self.unfinished.front().map(|ready| ready.number);
         self.recorder.tick(&self.raft, oldest_write);
         self.update_unmeasured();
+        self.window.tick(self.roomy_voters_lag());
         self.disk.tick(&self.raft, oldest_write);
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
@@ -339,40 +337,6 @@ impl<S: StateMachine> EventLoop<S> {
             Request::Shutdown => return self.on_shutdown(),
         }
         None
-    }
-
-    /// Passes the proposals that fit into the write window to the core.
-    fn propose_waiting(&mut self) {
-        if self.raft.role() != RoleName::Leader {
-            // The size of those entries is not known. That of the whole log in memory bounds it.
-            self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
-        }
-        // If the core refuses all writes, nobody should wait for that.
-        let window = if self.raft.has_space_to_grow() { self.storage.window() } else { Window::Unlimited };
-        while let Some(proposal) = self.window.next(window) {
-            let bytes = proposal.bytes();
-            let is_too_large = proposal.exceeds(window);
-            let Proposal { command, growth, waiter } = proposal;
-            let proposed = if self.is_fenced() {
-                Err(Reason::NotLeader { leader: None })
-            } else if is_too_large {
-                Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
-            } else {
-                self.raft.propose_as(command, growth)
-            };
-            match proposed {
-                Ok(id) => {
-                    if growth == Growth::Grows && window != Window::Unlimited {
-                        self.window.appended(id.index, bytes);
-                    }
-                    self.pending.proposals.insert(id, waiter);
-                }
-                Err(reason) => _ = waiter.send(Err(reason.into())),
-            }
-        }
-        if self.window.waiting() > 0 {
-            self.storage.measure_soon();
-        }
     }
 
     /// Transfers the leadership before the node stops, if it leads.

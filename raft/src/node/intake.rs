@@ -1,8 +1,9 @@
-//! Takes a leader's entries as far as the disk has space, and reports when they have outdated the last measurement of that space.
+//! Takes in messages and proposals, as far as the disks have space for their entries.
 
 use super::event_loop::EventLoop;
 use super::storage::space::Window;
-use crate::core::{Entry, Message, MessageBody, RoleName, Space};
+use super::write_window::Proposal;
+use crate::core::{Entry, Growth, Message, MessageBody, Reason, RoleName};
 use crate::state_machine::StateMachine;
 
 impl<S: StateMachine> EventLoop<S> {
@@ -12,6 +13,14 @@ impl<S: StateMachine> EventLoop<S> {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body {
             self.voter_space.leader_committed(message.term, *commit);
             if !entries.is_empty() {
+                let unapplied_bytes = self.voter_space.bytes_between(
+                    &self.raft,
+                    self.storage.applied().index,
+                    self.raft.commit(),
+                );
+                if self.storage.log_outruns_applying(unapplied_bytes) {
+                    return self.lag.dropped_append(*commit);
+                }
                 entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
                 if entries.is_empty() {
                     return self.lag.dropped_append(*commit);
@@ -25,6 +34,58 @@ impl<S: StateMachine> EventLoop<S> {
         self.update_unmeasured();
     }
 
+    /// Passes the proposals that fit into the write window to the core.
+    pub(super) fn propose_waiting(&mut self) {
+        if self.raft.role() != RoleName::Leader {
+            // The size of those entries is not known. That of the whole log in memory bounds it.
+            self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
+        }
+        let lags = self.roomy_voters_lag();
+        // Writes wait for a short lag. In a long one they are refused, or deletes would wait behind them.
+        let has_lagged_long = lags && self.window.lag_ticks() > self.options.core.election_timeout_ticks;
+        let window = if has_lagged_long || !self.raft.has_space_to_grow() {
+            // All writes are refused, and nobody should wait for that.
+            Window::Unlimited
+        } else if lags {
+            Window::Paused
+        } else {
+            self.storage.window()
+        };
+        while let Some(proposal) = self.window.next(window) {
+            let bytes = proposal.bytes();
+            let is_too_large = proposal.exceeds(window);
+            let Proposal { command, growth, waiter } = proposal;
+            let proposed = if self.is_fenced() {
+                Err(Reason::NotLeader { leader: None })
+            } else if has_lagged_long && growth == Growth::Grows {
+                Err(Reason::NoSpace { growth, full: self.raft.without_space(growth) })
+            } else if is_too_large {
+                Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
+            } else {
+                self.raft.propose_as(command, growth)
+            };
+            match proposed {
+                Ok(id) => {
+                    if growth == Growth::Grows && window != Window::Unlimited {
+                        self.window.appended(id.index, bytes);
+                    }
+                    self.pending.proposals.insert(id, waiter);
+                }
+                Err(reason) => _ = waiter.send(Err(reason.into())),
+            }
+        }
+        if self.window.waiting() > 0 {
+            self.storage.measure_soon();
+        }
+    }
+
+    /// Whether the voters with ample space are behind by more than the smallest write window. Their reports do not count what they
+    /// have yet to store. If the leader relied on those, it would fill the other disks until no delete fits.
+    pub(super) fn roomy_voters_lag(&self) -> bool {
+        self.raft.quorum_with_space_lags(self.options.space.window_bytes_min())
+            && !crate::mutant!("slow-follower-ample")
+    }
+
     /// Runs after each message, because the next one may be the heartbeat whose answer gets a learner promoted.
     pub(super) fn update_unmeasured(&mut self) {
         let is_unmeasured = self.options.space.low_bytes > 0 && self.update_backlog();
@@ -32,15 +93,6 @@ impl<S: StateMachine> EventLoop<S> {
             self.raft.set_unmeasured(is_unmeasured);
             self.disk.publish_space(&self.raft);
         }
-    }
-
-    /// The backlog of a following voter, if applying it might use the cleanup reserve.
-    pub(super) fn oversized_backlog_bytes(&self) -> Option<u64> {
-        let bytes = self.voter_space.backlog_bytes();
-        let is_oversized = matches!(self.storage.window(), Window::Bytes(window_bytes) if bytes > window_bytes)
-            && self.raft.role() != RoleName::Leader
-            && self.raft.configuration().is_voter(self.options.core.id);
-        (is_oversized && !crate::mutant!("slow-follower-ample")).then_some(bytes)
     }
 
     /// Returns whether this node waits for a measurement, and asks for that when it is due.
@@ -61,8 +113,7 @@ impl<S: StateMachine> EventLoop<S> {
             is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
             is_due = self.learner_space.is_measurement_due(applied);
         }
-        let becomes_low = self.raft.space() == Space::Ample && self.oversized_backlog_bytes().is_some();
-        if (is_unmeasured && is_due) || becomes_low {
+        if is_unmeasured && is_due {
             self.storage.measure_soon();
         }
         is_unmeasured

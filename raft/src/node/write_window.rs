@@ -42,11 +42,27 @@ pub(super) struct WriteWindow<R> {
     unmeasured_bytes: u64,
     waiting: VecDeque<Proposal<R>>,
     waiting_bytes: u64,
+    /// For how long the voters with ample space have lagged.
+    lag_ticks: u32,
 }
 
 impl<R> WriteWindow<R> {
     pub(super) const fn new() -> Self {
-        Self { unmeasured: VecDeque::new(), unmeasured_bytes: 0, waiting: VecDeque::new(), waiting_bytes: 0 }
+        Self {
+            unmeasured: VecDeque::new(),
+            unmeasured_bytes: 0,
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            lag_ticks: 0,
+        }
+    }
+
+    pub(super) const fn tick(&mut self, roomy_voters_lag: bool) {
+        self.lag_ticks = if roomy_voters_lag { self.lag_ticks.saturating_add(1) } else { 0 };
+    }
+
+    pub(super) const fn lag_ticks(&self) -> u32 {
+        self.lag_ticks
     }
 
     /// Adds a proposal to the queue, or refuses it if more than `bytes_max` are waiting.

@@ -104,13 +104,12 @@ impl<S: StateMachine> Storage<S> {
         self.held_back.iter().flat_map(|(entries, _)| entries).map(Entry::size_bytes).sum()
     }
 
-    /// Whether a follower takes no entries now. There are four reasons:
+    /// Whether a follower takes no entries now. There are three reasons:
     ///
     /// - Its log waits for disk space. The entries would pile up in memory.
     /// - It has discarded its state, and the entries would take the space of the snapshot that it waits for, or of its load.
     /// - It is below the critical limit, or about to be, and writes a snapshot. Only that snapshot lets the log shrink. If it is slow, the log would fill the
     ///   disk first, while the other members still have space.
-    /// - It is low on space, and slow to apply. No snapshot can shorten the part of its log that is not applied.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
         // Entries that wait for the state machine take their space later, and the critical limit does not count it.
         let lacks_room =
@@ -119,15 +118,18 @@ impl<S: StateMachine> Storage<S> {
             self.snapshots.taking_bytes() > 0 && lacks_room && !crate::mutant!("log-outruns-snapshot");
         let yields_to_state =
             self.next_state.is_some_and(|next| next.needs_the_free_space(space, &self.space));
-        self.is_log_postponed || yields_to_state || yields_to_snapshot || self.log_outruns_applying()
+        self.is_log_postponed || yields_to_state || yields_to_snapshot
     }
 
+    /// Whether a follower first applies the committed entries in its log, which have this size. No measurement knows yet what they
+    /// will take, and no snapshot can replace them.
+    ///
     /// If applying waits for space or a repair, the log goes on: the quorum may need it for the delete that ends the wait.
-    fn log_outruns_applying(&self) -> bool {
-        self.space.is_low()
+    pub(crate) fn log_outruns_applying(&self, unapplied_bytes: u64) -> bool {
+        !self.held_back.is_empty()
             && !self.applying_lacks_space()
             && self.blocked.is_none()
-            && self.held_back_bytes() > self.space.window_bytes()
+            && unapplied_bytes > self.space.window_bytes()
             && !crate::mutant!("log-outruns-applying")
     }
 

@@ -84,6 +84,12 @@ impl SpaceOptions {
         Ok(())
     }
 
+    /// The write window of a member that stays low on space, and still takes writes because a quorum is not. Its room is half the low
+    /// limit, which by default is the distance between the two limits.
+    pub(crate) const fn window_bytes_min(&self) -> u64 {
+        self.low_bytes / 2 / DISK_BYTES_PER_BYTE
+    }
+
     /// The meaning of this many free bytes.
     pub(crate) fn space(&self, free_bytes: u64) -> Space {
         if free_bytes < self.critical_bytes {
@@ -341,10 +347,7 @@ impl SpaceWatch {
 
     pub(super) fn window_bytes(&self) -> u64 {
         let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
-        // A member that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
-        // which by default is the distance between the two limits.
-        let room_bytes = unreserved_bytes.max(self.options.low_bytes / 2);
-        room_bytes / DISK_BYTES_PER_BYTE
+        (unreserved_bytes / DISK_BYTES_PER_BYTE).max(self.options.window_bytes_min())
     }
 
     /// Entries of this total size use at most the room above the low limit. Unlimited if there is no room to lose.
