@@ -12,7 +12,8 @@ use crate::auth::TokenTtl;
 /// A shorter standstill ends no token. It may only be a member that catches up.
 const PATIENCE_MS: u64 = 10_000;
 
-const SECOND_MS: u64 = 1_000;
+/// No token is remembered before a standstill has this length. An idle cluster often has short ones.
+const ONSET_MS: u64 = 1_000;
 
 /// The maximum number of tokens that are remembered.
 const TOKENS_MAX: usize = 100_000;
@@ -27,7 +28,7 @@ pub(super) struct Standstill {
 }
 
 impl Standstill {
-    /// `led_ms` have passed under a leader since the last call.
+    /// `led_ms` is the interval between two calls, or 0 without a leader.
     pub(super) fn observe(&mut self, cluster_time_ms: u64, led_ms: u64) {
         if cluster_time_ms == self.cluster_time_ms {
             self.length_ms += led_ms;
@@ -38,17 +39,17 @@ impl Standstill {
 
     /// The time for a new token. It grows by a millisecond each second, or a new login would get its expired token again.
     pub(super) fn signing_time_ms(&self, cluster_time_ms: u64) -> u64 {
-        cluster_time_ms.max(self.cluster_time_ms + self.length_ms / SECOND_MS)
+        cluster_time_ms.max(self.cluster_time_ms + self.length_ms / 1_000)
     }
 
     /// Uses a token, unless it has expired during the standstill.
     pub(super) fn renew(&mut self, token: &[u8], signed_ms: u64, ttl: TokenTtl) -> bool {
-        if self.length_ms < SECOND_MS || raft::mutant!("standstill-keeps-tokens") {
+        if self.length_ms < ONSET_MS || raft::mutant!("standstill-keeps-tokens") {
             return true;
         }
         let known_ms = self.ages_from_ms.get(token).copied();
         let is_older = signed_ms <= self.cluster_time_ms;
-        let from_ms = known_ms.unwrap_or(if is_older { SECOND_MS } else { self.length_ms });
+        let from_ms = known_ms.unwrap_or(if is_older { ONSET_MS } else { self.length_ms });
         if self.length_ms - from_ms > ttl.ms().max(PATIENCE_MS) {
             return false;
         }
