@@ -287,6 +287,12 @@ fn repair(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Identi
     Ok(())
 }
 
+/// Whether the identity file is intact, and equal to its copy.
+pub(crate) fn is_copy_spare(disk: &dyn Disk, dir: &Path) -> bool {
+    let [first, copy] = [IDENTITY_FILE, COPY_FILE].map(|name| read(disk, dir.join(name)).ok().flatten());
+    first.is_some() && first == copy
+}
+
 fn read(disk: &dyn Disk, path: PathBuf) -> Result<Option<Identity>, IdentityError> {
     let io = |source| match is_damage(&source) {
         true => IdentityError::Damaged { path: path.clone(), what: "it cannot be opened" },

@@ -101,10 +101,11 @@ impl HaltMarker {
     }
 }
 
-/// An empty file needs no space, but an inode. Without one, the copy of the identity takes the name. The next node writes that copy again.
+/// An empty file needs no space, but an inode. Without one, the copy of the identity takes the name, if it is spare. The next
+/// start writes that copy again.
 fn store_placeholder(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     match datadir::replace(disk, dir, datadir::CONFLICT_STAGED, &[CONFLICT], &[]) {
-        Err(error) if datadir::is_disk_full(&error) => {
+        Err(error) if datadir::is_disk_full(&error) && crate::identity::is_copy_spare(disk, dir) => {
             disk.rename(&dir.join(datadir::IDENTITY_COPY), &dir.join(CONFLICT)).map_err(|_| error)?;
             disk.sync_dir(dir)
         }
