@@ -29,7 +29,7 @@ pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<Exit
 
 /// Says why no node runs.
 pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConfig) -> Failure {
-    use supervisor::Failure::{Node, Prepare, Supervisor};
+    use supervisor::Failure::{Node, Prepare};
     match (failure, named(config)) {
         (
             Prepare(PrepareError::ClusterExists { address })
@@ -38,7 +38,6 @@ pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConf
             ))),
             Some((name, own)),
         ) => cluster_exists(name, own, &address, config),
-        (Supervisor(error), _) => Failure::NotDone(StartError::from(error).to_string()),
         (failure, _) => Failure::NotDone(failure.to_string()),
     }
 }

@@ -129,6 +129,8 @@ names! {
     RESTORE = "restore", "{}/", "recovery", Data;
     /// The members that a restore has named.
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
+    /// The next `members`, while it is written.
+    RESTORED_MEMBERS_STAGED = "members.tmp", "restore/{}", "recovery", Temporary;
     /// The values of a backup in format 1, while they are sorted.
     RESTORED_VALUES = "values.tmp", "restore/{}", "recovery", Temporary;
     /// A new value file of a restored state, until its snapshot has it.

@@ -143,6 +143,12 @@ impl Prober {
         }
     }
 
+    /// Whether the node at `address` answers that it has no restored backup. Release 0.3.0 always says so.
+    pub(crate) async fn lacks_backup(&self, address: &str) -> bool {
+        let answer = self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await;
+        matches!(answer, Ok(Answer::Looked { last: None, .. }))
+    }
+
     async fn ask(&self, address: &str, hello: &Hello) -> Result<Answer, DialError> {
         Ok(dial(&*self.clock, &*self.net, address, hello, &self.options).await?.answer)
     }

@@ -63,6 +63,11 @@ impl ProbeResponder {
         Ok(Self { handshakes, accepted, _task: task })
     }
 
+    /// Answers from now on that this node, which is in no cluster, has a restored backup.
+    pub(crate) fn announce_backup(&self) {
+        self.claim(LogId::ZERO);
+    }
+
     /// Answers for a member whose start waits for disk space. A recovery must not take it for lost. `None` if the address is in use:
     /// the start reports that.
     pub(crate) async fn while_disk_is_full(

@@ -13,7 +13,7 @@ use crate::address::overlap;
 use crate::clock::BoxFuture;
 use crate::core::{Change, Configuration, Index, Member, NodeId};
 use crate::supervisor::decide::{Bootstrap, List, Naming};
-use crate::supervisor::{Leader, ListError, ReadMemberList};
+use crate::supervisor::{ChangeError, Leader, ListError, ReadMemberList};
 
 /// Begins the context of a member that has a name. A program may have put other bytes there.
 const NAME_PREFIX: &[u8] = b"name=";
@@ -188,14 +188,18 @@ impl Leader for Calls {
         })
     }
 
-    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>> {
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
             // Healing keeps every voter that answers. So if a majority answers now, one does afterwards.
-            self.catch_up().await.map_err(|reason| reason.to_string())?;
+            self.catch_up().await.map_err(|reason| ChangeError::Failed(reason.into()))?;
             if self.raft.membership().borrow().index != expected {
-                return Err("the members have changed meanwhile".to_owned());
+                return Err(ChangeError::Outdated);
             }
-            self.raft.change_membership(changes).await.map(drop).map_err(|error| error.to_string())
+            self.raft
+                .change_membership(changes)
+                .await
+                .map(drop)
+                .map_err(|error| ChangeError::Failed(error.into()))
         })
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     if !crate::mutant!("empty-halt-outlives-recovery") && !crate::mutant!("hold-outlives-recovery") {
         datadir::HaltMarker::end(&**dir.disk(), dir.path()).map_err(failed(dir))?;
     }
-    // A recovery ends the pause of writes after a restore.
+    // A recovered member ignores this file, so its removal need not be durable.
     remove::file(&**dir.disk(), &dir.path().join(datadir::RESTORED_ALONE), Replacement::NoData)
         .map_err(failed(dir))?;
     Ok(cluster)

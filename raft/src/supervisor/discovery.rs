@@ -139,15 +139,16 @@ impl Discovery<'_> {
                     }
                     return Ok(role);
                 }
-                let announces_cluster = self.must_announce_cluster(&view);
-                if announces_cluster && let Some(responder) = &responder {
+                if self.must_announce_cluster(&view)
+                    && let Some(responder) = &responder
+                {
                     responder.set_context(Announcement::HasSeenCluster.encode(&[]));
                 }
                 match step {
                     Step::SetAside => continue,
                     Step::Restore => self.restore().await?,
                     _ if responder.is_some() => self.log(&self.waits_for(&step, &view)),
-                    _ => match self.responder(announces_cluster).await {
+                    _ => match self.responder(&view).await {
                         Err(StartError::Listen { .. }) if listen_failures < LISTEN_FAILURES_MAX => {
                             listen_failures += 1
                         }
@@ -249,11 +250,11 @@ impl Discovery<'_> {
         view.own == LocalState::Backup && self.restores() && self.supervisor.life_cycle().has_seen_cluster()
     }
 
-    async fn responder(&self, announces_cluster: bool) -> Result<ProbeResponder, StartError> {
+    async fn responder(&self, view: &View) -> Result<ProbeResponder, StartError> {
         let Supervisor { prober, name, naming, .. } = self.supervisor;
         let new = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let identity = self.supervisor.identity().await?.unwrap_or(new);
-        let context = if announces_cluster {
+        let context = if self.must_announce_cluster(view) {
             Announcement::HasSeenCluster.encode(&[])
         } else if self.restores_unforced() {
             Announcement::BeginsAlone.encode(&[])
@@ -261,7 +262,13 @@ impl Discovery<'_> {
             (naming.write)(name)
         };
         let begun = ProbeResponder::begin(prober, self.listen, identity, context).await;
-        begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })
+        let responder =
+            begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })?;
+        // Members that are all set to restore choose one by its address instead.
+        if view.own == LocalState::Backup && !self.restores() {
+            responder.announce_backup();
+        }
+        Ok(responder)
     }
 
     async fn restore(&self) -> Result<(), HealingError> {
@@ -336,6 +343,11 @@ impl Discovery<'_> {
                 "no cluster is formed, and no backup is restored: the member at {} has seen one since it started, which may have \
                  later writes. If that cluster is gone for good, restart that member. A folder removed-* in its data directory \
                  counts as such a cluster until you move it elsewhere, and may have the only copy of the data",
+                peer.address
+            ),
+            _ if let Some(peer) = view.sights.iter().find(|it| it.may_have_backup) => format!(
+                "no backup is restored, because the member at {} has one already, which may be newer. Move its files elsewhere, or \
+                 restore that backup on all members and remove --restore",
                 peer.address
             ),
             _ if view.list.len() == 1 => String::from(

@@ -169,6 +169,16 @@ pub enum PrepareError {
          Stop those, take them off the list, or restore with all members in --initial-cluster"
     )]
     NotAlone,
+    /// It would bootstrap an empty cluster beside the files of an earlier one.
+    #[error(
+        "{} has a folder removed-*, which may be the only copy of a cluster's data, so this node forms no empty cluster. Let it join \
+         that cluster, make the folder its data directory, or move the folder elsewhere",
+        path.display()
+    )]
+    Quarantine {
+        /// The data directory.
+        path: PathBuf,
+    },
     /// It is forced to begin a new cluster, and has nothing to begin with.
     #[error(
         "--force-new-cluster is refused: {} holds no data; correct --data-dir, or remove the flag from a new member",

@@ -67,13 +67,13 @@ use crate::identity::{self, Identity};
 use crate::node::{Environment, NodeOptions, StartError};
 use crate::snapshot::Origin;
 pub use containment::MemberDir;
-use decide::{Cause, LifeCycle, List, Naming, StartOptions, Step};
+use decide::{Cause, Conflict, LifeCycle, List, Naming, StartOptions, Step};
 pub use error::{Failure, HealingError, ListError, PrepareError, StartFailure};
 pub use growth::{VoterTarget, role_obstacle};
 pub use intent::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 pub use preflight::{Preflight, opponents};
 pub use program::{Program, StopCause};
-pub use reconcile::{Leader, next_id};
+pub use reconcile::{ChangeError, Leader, next_id};
 pub use recover::{PrepareRecovery, PreparedRecovery, Recoverer};
 pub use run::run;
 use space_wait::when_space_allows;
@@ -176,16 +176,7 @@ impl Supervisor {
             }
             Step::Stop(conflict) => {
                 crate::sometimes!("healing/conflict");
-                let marker =
-                    HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
-                let incarnation = self.identity().await?.map_or(0, |it| it.incarnation);
-                let store = || {
-                    let marker = marker.clone();
-                    self.on_disk(move |disk, dir| marker.store(disk, dir, incarnation).map_err(at(dir)))
-                };
-                let purpose = format!("record why this member stops: {conflict}");
-                when_space_allows(&*self.clock, &path, &purpose, || self.is_stopping(), store).await?;
-                return Err(HealingError::Conflict { path, hold: marker });
+                return Err(HealingError::Conflict { path, hold: self.store_halt_marker(conflict).await? });
             }
             Step::Stay | Step::Serve => match self.halt_marker().await? {
                 Some(hold) if *step == Step::Stay => return Err(HealingError::Conflict { path, hold }),
@@ -199,6 +190,18 @@ impl Supervisor {
             _ => {}
         }
         Ok(())
+    }
+
+    async fn store_halt_marker(&self, conflict: &Conflict) -> Result<HaltMarker, StartError> {
+        let marker = HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
+        let incarnation = self.identity().await?.map_or(0, |it| it.incarnation);
+        let store = || {
+            let marker = marker.clone();
+            self.on_disk(move |disk, dir| marker.store(disk, dir, incarnation).map_err(at(dir)))
+        };
+        let purpose = format!("record why this member stops: {conflict}");
+        when_space_allows(&*self.clock, self.dir.location(), &purpose, || self.is_stopping(), store).await?;
+        Ok(marker)
     }
 
     async fn quarantine(&self) -> Result<(), StartError> {

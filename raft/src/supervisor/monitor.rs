@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Supervisor;
-use super::decide::{Conflict, List, LocalState, Phase, Step};
+use super::decide::{self, Conflict, List, LocalState, Phase, Step};
 use super::error::HealingError;
 use super::reconcile::{self, Leader};
 use crate::address::overlap;
@@ -150,7 +150,12 @@ impl Supervisor {
                 let is_removed = membership.committed && membership.configuration.removed.contains(&id);
                 let others = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
                 let others = others.map(|(_, member)| member.address.clone()).collect();
-                self.decide(&self.view(self.list().await?, Phase::Left { is_removed }, others).await?)
+                let view = self.view(self.list().await?, Phase::Left { is_removed }, others).await?;
+                let step = self.decide(&view);
+                if let Some(fence) = decide::fence_to_remember(&view, &step) {
+                    self.store_halt_marker(&fence).await?;
+                }
+                step
             }
         };
         if step == Step::Serve {

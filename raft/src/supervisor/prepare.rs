@@ -72,6 +72,9 @@ pub(super) async fn prepare<P: Program>(
         }
         return Ok(supervisor);
     }
+    if decide::would_hide_quarantine(disk, has_quarantine, options.join) {
+        return Err(PrepareError::Quarantine { path: options.data_dir.clone() });
+    }
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);

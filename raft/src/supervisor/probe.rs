@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
+use super::decide::{Bootstrap, List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
 use super::{PANICKED, Supervisor, at};
 use crate::address::overlap;
 use crate::blocking::run_on;
@@ -62,6 +62,11 @@ impl Supervisor {
             if own == LocalState::Backup {
                 for peer in peers.iter_mut().filter(|peer| peer.cluster.is_some()) {
                     peer.has_begun_with_own_backup = self.has_begun_with_backup(&peer.address, &list).await?;
+                }
+            }
+            if own == LocalState::Empty && self.life_cycle().options.founding == Bootstrap::Restore {
+                for peer in peers.iter_mut().filter(|peer| peer.is_empty) {
+                    peer.may_have_backup = !self.prober.lacks_backup(&peer.address).await;
                 }
             }
             Ok(View::new(own, list, peers))

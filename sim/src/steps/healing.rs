@@ -23,7 +23,7 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::{Disk, SharedDisk};
 use raft::net::{BoxStream, Remote};
 use raft::node::{NodeOptions, StopReason};
-use raft::supervisor::decide::{Bootstrap, BootstrapIntent, LeftOut};
+use raft::supervisor::decide::{Bootstrap, BootstrapIntent, LeftOut, NamedRestore};
 use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing, StopCause};
 use sim_engine::operator::small_node::{self, DATA_DIR};
 use sim_engine::operator::{Keys, Pods, Service, Volume, name};
@@ -200,12 +200,20 @@ impl Processes {
             };
             let mut others = it.list.clone();
             others.remove(&name);
-            let left_out = it.left_out.iter().map(|pod| format!("p{pod}:peer"));
+            let mut named = it.list.clone();
+            named.retain(|_, address| it.left_out.iter().all(|pod| *address != format!("p{pod}:peer")));
+            let named_restore = NamedRestore {
+                own_name: name.clone(),
+                named,
+                listed: it.list.clone(),
+                has_list_file: it.has_list_file,
+                heals: it.heals,
+            };
             let healing = SelfHealing { name, list, bootstrap, cluster, restore };
             Intent {
                 members: if it.heals { Members::SelfHealing(healing) } else { Members::ByAddress },
                 others: others.into_values().collect(),
-                left_out: LeftOut { addresses: left_out.collect(), is_current: true },
+                left_out: if it.left_out.is_empty() { LeftOut::default() } else { named_restore.left_out() },
                 recover: it
                     .is_forced
                     .then_some(RecoveryRequest::Forced)

@@ -3,13 +3,14 @@
 //! `etcdutl snapshot restore` fixes the members, and the server then ignores its own `--initial-cluster` and
 //! `--initial-cluster-state`. Those of kubeadm, for one, describe the cluster at the time when each node joined it.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use raft::address::overlap;
 use raft::datadir;
+use raft::datadir::remove::{self, Replacement};
+use raft::disk::{Disk, RealDisk};
 use raft::snapshot::{self, restore_dir};
-use raft::supervisor::decide::LeftOut;
+use raft::supervisor::decide::{Founders, NamedRestore};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, EtcdArgs};
@@ -18,7 +19,7 @@ use crate::config::{ConfigError, Overrides};
 
 /// Whether `data_dir` has a backup with which no node has started yet.
 fn is_restored(data_dir: &Path) -> bool {
-    let disk: raft::disk::SharedDisk = std::sync::Arc::new(raft::disk::RealDisk);
+    let disk: raft::disk::SharedDisk = std::sync::Arc::new(RealDisk);
     // The start reports a directory that cannot be read.
     snapshot::files(&disk, &restore_dir(data_dir)).is_ok_and(|files| !files.is_empty())
 }
@@ -51,12 +52,26 @@ impl RestoredMembers {
         restore_dir(data_dir).join(datadir::RESTORED_MEMBERS)
     }
 
-    /// Writes the file, durably.
+    /// Writes the file, durably. That comes before the backup, or a crash could leave a backup that starts with other members.
     pub(crate) fn store(&self, data_dir: &Path) -> io::Result<()> {
-        let mut file = std::fs::File::create(Self::path(data_dir))?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        std::fs::File::open(restore_dir(data_dir))?.sync_all()
+        let dir = restore_dir(data_dir);
+        RealDisk.create_dir_all(&dir)?;
+        let content = serde_json::to_vec(self)?;
+        datadir::replace(
+            &RealDisk,
+            &dir,
+            datadir::RESTORED_MEMBERS_STAGED,
+            &[datadir::RESTORED_MEMBERS],
+            &content,
+        )
+    }
+
+    /// Removes the file of a restore that has failed or was interrupted.
+    pub(crate) fn remove_unfinished(data_dir: &Path) -> io::Result<()> {
+        if is_restored(data_dir) {
+            return Ok(());
+        }
+        remove::file(&RealDisk, &Self::path(data_dir), Replacement::NoData).map(drop)
     }
 
     pub(crate) fn load(data_dir: &Path) -> Result<Option<Self>, ConfigError> {
@@ -82,40 +97,30 @@ impl EtcdArgs {
         }
         self.initial_cluster_state = Some(ClusterState::New);
         let Some(members) = RestoredMembers::load(data_dir)? else { return Ok(()) };
-        let own = self.listed().unwrap_or_default();
-        let restored =
-            Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }.listed()?;
-        let is_only_one = members.count() == 1;
-        if is_only_one && heals {
-            // The listed members join it.
-            return Ok(());
-        }
-        let is_named =
-            |name: &str| if is_only_one { name == self.name() } else { restored.contains_key(name) };
-        // A restore may give a member another name.
-        let is_renamed = |urls: &str| !is_only_one && restored.values().any(|named| overlap(named, urls));
-        let left_out = own
-            .iter()
-            .filter(|(name, urls)| !is_named(name) && !is_renamed(urls))
-            .map(|(_, urls)| urls.clone());
-        self.left_out = LeftOut {
-            addresses: left_out.collect(),
-            is_current: heals || self.initial_cluster_file.is_some(),
+        let restore = NamedRestore {
+            own_name: self.name().to_owned(),
+            named: Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }
+                .listed()?,
+            listed: self.listed().unwrap_or_default(),
+            has_list_file: self.initial_cluster_file.is_some(),
+            heals,
         };
-        if is_only_one {
-            // Its own flags know best how it is reached.
-            self.initial_cluster = None;
-            self.initial_cluster_file = None;
-            return Ok(());
+        self.left_out = restore.left_out();
+        match restore.founders() {
+            Founders::JoinedByListed => {}
+            Founders::OnlyItself => {
+                // Its own flags know best how it is reached.
+                self.initial_cluster = None;
+                self.initial_cluster_file = None;
+            }
+            Founders::Named { replace_list } => {
+                self.name = Some(members.name);
+                if replace_list {
+                    self.initial_cluster = Some(members.initial_cluster.clone());
+                }
+                self.restored_list = Some((RestoredMembers::path(data_dir), members.initial_cluster));
+            }
         }
-        self.name = Some(members.name);
-        // A flag that lacks a restored member is out of date, and self-healing would remove that member. A file can be corrected.
-        if self.initial_cluster_file.is_none()
-            && restored.iter().any(|(name, urls)| own.get(name) != Some(urls))
-        {
-            self.initial_cluster = Some(members.initial_cluster.clone());
-        }
-        self.restored_list = Some((RestoredMembers::path(data_dir), members.initial_cluster));
         Ok(())
     }
 }

@@ -246,6 +246,7 @@ fn restore_into(dir: &Path, file: &BackupFile, args: &RestoreArgs) -> Result<Bac
 
 /// Restores a backup of raftkv or etcd as the command does without options.
 pub(crate) fn restore_whole(file: &BackupFile, dir: &Path) -> Result<Backup, Failure> {
+    RestoredMembers::remove_unfinished(dir).map_err(at(dir))?;
     let restored = match file.is_database() {
         true => etcd::database::restore(&file.disk, &file.path, dir, backup::REVISION_BUMP),
         false => backup::restore(&file.disk, &file.path, dir, backup::REVISION_BUMP),
@@ -267,9 +268,11 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     let mut found = None;
     for dir in &dirs {
         let _for_owner = ForOwner::new(dir);
-        let backup = restore_into(dir, &file, args)?;
+        RestoredMembers::remove_unfinished(dir).map_err(at(dir))?;
         members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
-        found = Some(backup);
+        found = Some(
+            restore_into(dir, &file, args).inspect_err(|_| _ = RestoredMembers::remove_unfinished(dir))?,
+        );
     }
     let Some(found) = found else { return Err(Failure::NotDone("nothing to restore into".to_owned())) };
     if is_copy(&file, &found) {

@@ -2,9 +2,11 @@
 //!
 //! An empty disk looks the same on the first day and after it was replaced. So an empty member joins if any cluster answers, and bootstraps
 //! one only if nothing suggests that one exists. A wrong bootstrap is a split brain: clients would write to a second, empty cluster.
+//!
+//! A cluster *calls* when one of its members tries to reach a member at this node's address.
 
 use super::split_brain::by_cluster;
-use super::{Bootstrap, LifeCycle, Step, View, Waiting};
+use super::{Bootstrap, LifeCycle, ProbedPeer, Step, View, Waiting};
 use crate::mutant;
 
 /// How many times as long an empty member waits if the list names only itself.
@@ -134,10 +136,12 @@ fn has_cluster_begun_with_backup(view: &View) -> bool {
     view.sights.iter().any(|peer| peer.has_begun_with_own_backup) && !mutant!("late-restored-stays-out")
 }
 
-/// A silent node may have data that is newer than the backup.
+/// A silent node may have data that is newer than the backup. So may one on which the operator has restored another backup.
 fn are_all_others_empty(view: &View) -> bool {
     let others = view.list.len() - 1;
-    view.sights.iter().filter(|peer| peer.is_empty).count() >= others || mutant!("restore-hasty")
+    let is_empty =
+        |peer: &&ProbedPeer| peer.is_empty && (!peer.may_have_backup || mutant!("restore-ignores-backups"));
+    view.sights.iter().filter(is_empty).count() >= others || mutant!("restore-hasty")
 }
 
 /// The cluster that another empty member has seen may come from the same backup, and have taken writes since.

@@ -1,6 +1,15 @@
 //! What the operator's flags mean for a data directory. This is decided once, before the first probe.
 //!
 //! Flags stay in a unit file or a chart long after the day for which they were set. So none of them may harm a cluster that exists.
+//!
+//! A member with a restored backup can be told in four ways to begin a cluster alone:
+//!
+//! | the operator | name here | if another member opposes |
+//! |---|---|---|
+//! | sets `--restore` with its name | [`Bootstrap::Restore`] | it waits |
+//! | sets `--force-new-cluster` | [`LoneOrder::Forced`], then [`Bootstrap::Alone`] | it bootstraps with all listed members |
+//! | names only it in the restore, with self-healing | [`BootstrapIntent::RestoredAlone`], then [`Bootstrap::AloneIfUnopposed`] | the same |
+//! | does that without self-healing | [`LoneOrder::OnlyFounder`] | it ends |
 
 use super::view::{Bootstrap, List, ProbedPeer};
 use crate::mutant;
@@ -71,7 +80,7 @@ pub enum DeadEnd {
     #[error("a restored backup forms a new cluster, which --cluster-id forbids; remove that option")]
     PinnedRestore,
     /// It would wait for this member, which does not exist.
-    #[error("--restore names {0}, which is not listed")]
+    #[error("--restore names {0}, which is not listed, and no cluster answers")]
     UnlistedRestorer(String),
     /// It must not bootstrap, and has nobody to join. This is the advice.
     #[error("{0}")]
@@ -123,29 +132,6 @@ fn dead_end(intent: &BootstrapIntent, is_pinned: bool, has_backup: bool, list: &
             Some(DeadEnd::AloneWithBackups(advice.clone()))
         }
         _ => None,
-    }
-}
-
-/// The listed members that a restore has not named. The bootstrap does not ask them, and they may still have the old cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeftOut {
-    /// Their addresses for peers.
-    pub addresses: Vec<String>,
-    /// Whether the operator keeps that list up to date. etcd's flag only describes the day on which the member first started.
-    pub is_current: bool,
-}
-
-impl LeftOut {
-    /// Whom a start probes. Once it has announced itself, those that answer may have joined its own cluster.
-    pub(crate) fn to_probe(&self, disk: DiskState) -> &[String] {
-        if disk.stage == Stage::Blank && !mutant!("left-out-unprobed") { &self.addresses } else { &[] }
-    }
-
-    /// A restored cluster does not begin beside one that works. A member without a leader may yet regain its majority, but counts only
-    /// if the list is current: etcd's runbooks restore while such members still run. A forced start that has passed its own
-    /// pre-flight check goes on.
-    pub(crate) const fn forbids_bootstrap(&self, peer: &ProbedPeer, is_forced_alone: bool) -> bool {
-        !is_forced_alone && (peer.has_leader || (self.is_current && peer.cluster.is_some()))
     }
 }
 
@@ -206,6 +192,12 @@ pub(crate) const fn after_lone_start(policy: Bootstrap, is_alone: bool) -> Boots
         Bootstrap::WithAll | Bootstrap::AloneIfUnopposed => Bootstrap::Alone,
         policy => policy,
     }
+}
+
+/// Without self-healing, whether an empty cluster would hide quarantined files, which may be the only copy of the old one.
+/// `joins`: the operator says that the cluster exists.
+pub(crate) fn would_hide_quarantine(disk: DiskState, has_quarantine: bool, joins: bool) -> bool {
+    has_quarantine && !disk.is_member() && !disk.has_backup && !joins && !mutant!("manual-forgets-quarantine")
 }
 
 /// How a member begins whom the operator adds by its address, without self-healing.
@@ -288,19 +280,6 @@ mod tests {
                     assert_eq!(is_alone, disk.stage == Stage::Admitted { founders: 1 });
                 }
             }
-        }
-    }
-
-    #[test]
-    fn a_left_out_member_without_a_leader_forbids_a_restore_only_by_a_current_list() {
-        let empty = ProbedPeer::new(String::new(), super::super::NO_ID, None);
-        let member = ProbedPeer { cluster: Some(7), ..empty.clone() };
-        let led = ProbedPeer { has_leader: true, ..member.clone() };
-        for is_current in [false, true] {
-            let left_out = LeftOut { addresses: Vec::new(), is_current };
-            let forbids = [&empty, &member, &led].map(|peer| left_out.forbids_bootstrap(peer, false));
-            assert_eq!(forbids, [false, is_current, true]);
-            assert!(!left_out.forbids_bootstrap(&member, true));
         }
     }
 

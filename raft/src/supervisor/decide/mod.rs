@@ -12,11 +12,11 @@
 //! |---|---|---|
 //! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
-//! | a restored backup | `bootstrap`, `first_start` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
-//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. |
+//! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
+//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. Without self-healing, it ends instead of a quarantine. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
-//! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. Of several such members, the most up-to-date goes on. |
+//! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
 //!
 //! # What the rules rely on
 //!
@@ -46,6 +46,7 @@
 mod bootstrap;
 mod first_start;
 mod members;
+mod named_restore;
 mod preflight;
 mod recovery_request;
 mod role;
@@ -58,12 +59,13 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BootstrapIntent, DeadEnd, LeftOut};
+pub use first_start::{BootstrapIntent, DeadEnd};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
-    lone_start, manual_start, without_restorer,
+    lone_start, manual_start, without_restorer, would_hide_quarantine,
 };
 pub use members::{Naming, Situation};
+pub use named_restore::{Founders, LeftOut, NamedRestore};
 pub(crate) use recovery_request::{AfterRefusal, REFUSALS_MAX, Verdict, after_refusal, judge_request};
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
@@ -71,6 +73,7 @@ pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
+pub(crate) use with_data::fence_to_remember;
 pub(crate) use write_pause::{WritePause, write_pause};
 
 /// The decisions of one process.

@@ -196,6 +196,8 @@ pub enum Cause {
     OtherHistory,
     /// The operator has named another cluster than the member's, which is [`Conflict::cluster`]. That needs no halt marker.
     NotWanted,
+    /// A recovery has replaced the member's cluster, and the member has ended with its files in place.
+    Fenced,
 }
 
 impl Conflict {
@@ -222,6 +224,7 @@ impl fmt::Display for Conflict {
             Cause::NotLost => {
                 write!(f, "this member was recovered, but cluster {cluster} at {at} has a majority and works")
             }
+            Cause::Fenced => write!(f, "it was removed, because cluster {cluster} at {at} was recovered from its own"),
             Cause::SecondCluster => write!(f, "another cluster, {cluster}, works at {at}"),
             Cause::OtherHistory => f.write_str(
                 "the members that have removed this one have committed other entries. That happens if the disk of another member is put \

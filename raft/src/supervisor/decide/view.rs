@@ -224,6 +224,8 @@ pub struct ProbedPeer {
     pub contains_own: bool,
     /// Whether its cluster has begun with the backup of the node that probes, and has no member at that node's address.
     pub(crate) has_begun_with_own_backup: bool,
+    /// Whether it is in no cluster, and does not deny that it has a restored backup. Only a member that is set to restore asks.
+    pub(crate) may_have_backup: bool,
     /// Whether it is about to recover its cluster, or to begin one alone from a backup.
     pub is_recovering: bool,
     /// The last entry that it would keep, once it knows that.
@@ -250,6 +252,7 @@ impl ProbedPeer {
             contains_own: false,
             is_recovering: false,
             has_begun_with_own_backup: false,
+            may_have_backup: false,
             last: None,
         }
     }

@@ -5,7 +5,9 @@
 
 use super::StartOptions;
 use super::view::Halt;
-use super::{Cause, Conflict, LifeCycle, MemberState, Phase, ProbedPeer, Step, View, split_brain};
+use super::{
+    Cause, Conflict, LifeCycle, LocalState, MemberState, Phase, ProbedPeer, Step, View, split_brain,
+};
 use crate::mutant;
 
 impl LifeCycle {
@@ -36,6 +38,15 @@ fn without_healing(step: Step, own: &MemberState) -> Step {
         Step::SetAside => Step::Serve,
         step => step,
     }
+}
+
+/// A member that a recovery has fenced may end with its files in place. It needs a halt marker then, or the old members would form
+/// their majority again whenever the recovered one is down.
+pub(crate) fn fence_to_remember(view: &View, step: &Step) -> Option<Conflict> {
+    let (LocalState::Member(own), Step::Exit) = (&view.own, step) else { return None };
+    let successors = successors(own, view);
+    let cluster = successors.first()?.cluster?;
+    (!mutant!("fence-forgotten")).then(|| Conflict::of(Cause::Fenced, cluster, &successors))
 }
 
 /// The log of a running member still grows. So it first stops, and only then compares its log with the other side.

@@ -54,7 +54,8 @@ pub(crate) enum AcceptedNodes {
     Joining,
     /// While opening the files of a cluster that this node has just formed. Only the other founders get an answer: the record.
     Founding,
-    /// Before a node starts. If it is in a cluster, it is about to recover that, up to this entry.
+    /// Before a node starts. If it is in a cluster, it is about to recover that, up to this entry. In no cluster, any entry
+    /// says that it has a restored backup.
     Listening { last: Option<LogId> },
     /// While the start of a member waits for disk space.
     WaitingForSpace,
@@ -196,6 +197,9 @@ fn answer_anyone(
             looked(members.has_leader, None, members.outline.clone())
         }
         (Purpose::Look, AcceptedNodes::Listening { last }) => looked(false, *last, Outline::empty()),
+        (Purpose::Look, AcceptedNodes::Forming { origin: Some(origin), .. }) => {
+            looked(false, Some(origin.last), Outline::empty())
+        }
         (Purpose::Look, _) => looked(false, None, Outline::empty()),
         _ => return None,
     })

@@ -126,6 +126,8 @@ impl<S: Service> Operator<'_, S> {
         // Without one of them, the others have no leader.
         let (down, running) = left_out.split_at(self.random.range(0..2));
         down.iter().for_each(|pod| self.pods.stop(*pod));
+        // With etcd's flag, only a leader forbids the restore.
+        named.iter().for_each(|pod| self.pods.configure(*pod, |it| it.has_list_file = !down.is_empty()));
         self.pass_up_to(3 * SECOND).await?;
         self.expect_restore_refused(named).await?;
         self.expect_undisturbed(running)?;
@@ -133,6 +135,31 @@ impl<S: Service> Operator<'_, S> {
         named.iter().for_each(|pod| self.pods.configure(*pod, |it| it.left_out.clear()));
         self.turn_healing_on();
         Ok(())
+    }
+
+    /// Without self-healing, the old members meet a recovery that has all of their writes. Then they restart while it is down.
+    pub(super) async fn restart_fenced(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let recovered = order[0];
+        let others = &order[1..];
+        self.stop_all();
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = false));
+        self.recover(&[recovered])?;
+        self.pods.allow_exit("stops with its data in place");
+        self.pods.start(recovered);
+        self.wait("a recovered member starts", || self.pods.raft(recovered).is_some()).await?;
+        for &pod in others {
+            self.pods.start(pod);
+            self.pass(PATIENCE_NS / 2).await?;
+        }
+        self.stop_all();
+        others.iter().for_each(|pod| self.pods.start(*pod));
+        self.pass(PATIENCE_NS / 2).await?;
+        if others.iter().any(|pod| self.pods.raft(*pod).is_some()) {
+            return Err(Failure::new("a fenced member stays stopped", self.describe()));
+        }
+        self.turn_healing_on();
+        self.decide().await
     }
 
     /// A self-healing member begins alone then. It must acknowledge no write, because the others may return.
@@ -154,7 +181,7 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
-    fn start_restored(&self, pod: usize) {
+    pub(super) fn start_restored(&self, pod: usize) {
         self.pods.configure(pod, |it| it.restores_first = true);
         self.pods.start(pod);
     }

@@ -84,8 +84,28 @@ impl<S: Service> Operator<'_, S> {
         let volume = self.pods.swap_volume(recovered, None);
         self.start_all();
         self.pass(PATIENCE_NS).await?;
+        self.stop_all();
+        self.pods.allow_exit("has a folder removed-*");
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = !S::HAS_FLAGS));
+        self.start_all();
+        self.pass(PATIENCE_NS / 2).await?;
+        self.stop_all();
+        order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = true));
         self.pods.swap_volume(recovered, Some(volume));
         self.start_all();
+        Ok(())
+    }
+
+    /// The operator restores a backup by hand on `pod`, while another member is set to restore one.
+    async fn expect_no_restore_beside_backup(&self, pod: usize) -> Result<(), Failure> {
+        self.pods.configure(pod, |it| it.founding.0 = Bootstrap::Never);
+        self.start_restored(pod);
+        self.start_all();
+        self.pass(PATIENCE_NS).await?;
+        if (0..self.size).any(|pod| self.pods.cluster(pod).is_some()) {
+            return Err(Failure::new("a restore waits beside another backup", self.describe()));
+        }
+        self.wipe(&[pod]);
         Ok(())
     }
 
@@ -93,6 +113,9 @@ impl<S: Service> Operator<'_, S> {
     pub(super) async fn lose_restorer(&mut self) -> Result<(), Failure> {
         let restorer = self.random.range(0..self.size);
         self.prepare_restore(restorer).await?;
+        if S::HAS_FLAGS && restorer == 0 {
+            self.expect_no_restore_beside_backup(1).await?;
+        }
         self.start_all();
         self.wait("a backup is restored", || self.pods.raft(restorer).is_some()).await?;
         self.cut_off(restorer, true);

@@ -82,7 +82,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// Lets the members notice each other. If histories are left that conflict, chooses one as `raftkv conflict` advises.
-    async fn decide(&mut self) -> Result<(), Failure> {
+    pub(super) async fn decide(&mut self) -> Result<(), Failure> {
         self.pass(PATIENCE_NS + 2 * SECOND).await?;
         self.pods.take_stock();
         self.pods.ledger(|ledger| ledger.check_set_aside())?;

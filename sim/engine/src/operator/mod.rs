@@ -137,6 +137,7 @@ impl<S: Service> Operator<'_, S> {
             Act::LoseAll => self.lose_all().await,
             Act::HurryNewCluster => self.hurry_new_cluster().await,
             Act::LoseRecovered => self.lose_recovered().await,
+            Act::RestartFenced => self.restart_fenced().await,
             Act::LoseRestorer => self.lose_restorer().await,
             Act::RecoverWithoutHealing => self.recover_without_healing().await,
             Act::ReplaceByHand

@@ -140,6 +140,8 @@ pub struct Pod<S: Service> {
     pub recovers: Option<u128>,
     /// The listed pods that its restore has not named.
     pub left_out: Vec<usize>,
+    /// Whether its list is in a file, and not in etcd's flag.
+    pub has_list_file: bool,
     /// Whether the operator restores the backup before its next start.
     pub restores_first: bool,
     /// Which cluster it may form, and to which one it is pinned.
@@ -232,6 +234,7 @@ impl<S: Service> Pods<S> {
             is_forced: false,
             recovers: None,
             left_out: Vec::new(),
+            has_list_file: true,
             restores_first: false,
             founding: (Bootstrap::WithAll, None),
             heals: true,

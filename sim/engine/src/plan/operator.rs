@@ -91,6 +91,8 @@ pub enum Act {
     PromoteStandby,
     /// The sites of a cluster with leader priorities are cut off in turn, and then the preferred one flaps.
     CutSites,
+    /// Members that a recovery has fenced restart while the recovered one is down, without self-healing.
+    RestartFenced,
 }
 
 impl Act {
