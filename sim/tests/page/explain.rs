@@ -258,3 +258,20 @@ fn an_errand_shows_its_own_calls_and_the_warnings_of_its_node() {
     ];
     assert_eq!(selected(&events, &Failure::new("liveness", "errand #7 waits")), [1, 3]);
 }
+
+#[test]
+fn any_failure_shows_the_last_faults_of_the_nodes_that_it_names() {
+    let fault = |stage: &str, number, nodes| Fact::Fault { stage: stage.to_owned(), number, nodes };
+    let events = [
+        ("n1", Fact::Started, "starts"),
+        ("sim", fault("begin", 1, vec![Source::Node(2)]), "n2 paused"),
+        ("sim", fault("begin", 2, Vec::new()), "power cut"),
+        ("n1", Fact::Stopped, "killed"),
+        ("n2", Fact::Stopped, "killed"),
+        ("sim", Fact::Note, "damaged on the disk of n1: a file is gone"),
+        ("sim", fault("end", 2, Vec::new()), "power cut"),
+        ("n1", Fact::Started, "starts"),
+    ];
+    assert_eq!(selected(&events, &Failure::new("a rule", "it was in /n1/store")), [2, 3, 5, 6, 7]);
+    assert_eq!(selected(&events, &Failure::new("a rule", "is broken")), [1, 2, 3, 4, 5, 6, 7]);
+}

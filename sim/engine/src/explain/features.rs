@@ -5,7 +5,7 @@
 use super::before::{Before, EVENTS_MAX, REPETITIONS_MAX, has_topic};
 use super::calls::Calls;
 use super::trace::{Fact, Record, Source};
-use super::{Site, Timeline, WARNS, leases};
+use super::{Site, Timeline, WARNS, faults, leases};
 use crate::report::{Failure, Witness};
 
 /// The most events that are selected for the steps of an operator, whose clusters have no other events in the timeline.
@@ -88,6 +88,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     let is_involved = |record: &Record| nodes.is_empty() || nodes.contains(&record.source);
 
     let mut events = before.last_race();
+    events.extend(faults::events(timeline, violation, failure, &nodes));
     // The harm of an earlier race may show much later.
     events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && it.text.contains(" is held ")));
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
@@ -145,6 +146,7 @@ fn of_operator(timeline: &Timeline, step: usize, violation: usize, failure: &Fai
         (it.fact == Fact::Note && !it.text.starts_with("constant: ")) || has_topic(it, OF_OPERATOR)
     });
     events.extend(before.last_varied(WARNINGS_MAX, 1, is_warning));
+    events.extend(before.last(EVENTS_MAX / 2, |it| has_topic(it, &["list"])));
     if let Some(lease) = lease {
         events.extend(leases::across_clusters(before, lease));
     } else if failure.rule.contains("lease") {

@@ -7,6 +7,7 @@
 mod before;
 mod calls;
 mod difference;
+mod faults;
 mod features;
 mod leases;
 mod links;

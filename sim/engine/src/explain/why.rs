@@ -8,7 +8,7 @@
 //!
 //! A failure of the store, a watch or a lease names a [`Site`]. Consensus has worked then, so the search ends at the
 //! direct causes of the witnesses, and [`storage`] adds what the node did with its store. In both cases, `features` adds the
-//! last events of the feature that the rule is about.
+//! last events of the feature that the rule is about, and the last faults of the nodes that the failure names.
 //!
 //! The selection is a heuristic, not a proof: an event that is left out may still matter.
 
