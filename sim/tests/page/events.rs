@@ -74,8 +74,10 @@ fn a_line_shows_the_time_and_the_latest_state_of_the_node() {
     );
     assert_eq!(
         line(&Event::Started { start: 2 }),
-        "  12.000000034 n2     t0   follower c0     starts (start 2)"
+        "  12.000000034 n2     t?   follower c0     starts (start 2)"
     );
+    let follows = CoreEvent::LeaderChanged { leader: Some(NodeId(1)), term: Term(4) };
+    assert!(line(&Event::Core { event: &follows }).contains("t4   follower"));
 }
 
 #[test]

@@ -9,7 +9,8 @@ use super::{Fact, Record, Source};
 /// The state of one node, according to the events so far.
 #[derive(Clone, Copy, Default)]
 struct NodeStatus {
-    term: Term,
+    /// `None` after a start, until an event names the term. A crash may have lost the one before.
+    term: Option<Term>,
     role: RoleName,
     commit: Index,
 }
@@ -28,7 +29,13 @@ impl NodeStatuses {
             let node = self.nodes.entry(*source).or_default();
             match fact {
                 Fact::Started => *node = NodeStatus::default(),
-                Fact::Core(CoreEvent::RoleChanged { role, term }) => (node.role, node.term) = (*role, *term),
+                Fact::Core(CoreEvent::RoleChanged { role, term }) => {
+                    node.role = *role;
+                    node.term = Some(*term);
+                }
+                Fact::Core(CoreEvent::LeaderChanged { term, .. } | CoreEvent::VoteGranted { term, .. }) => {
+                    node.term = Some(*term);
+                }
                 fact => node.commit = fact.commit().unwrap_or(node.commit),
             }
             let role = match node.role {
@@ -37,7 +44,8 @@ impl NodeStatuses {
                 RoleName::PreCandidate => "pre-cand",
                 RoleName::Follower => "follower",
             };
-            column = format!("t{:<3} {role:<8} c{}", node.term, node.commit);
+            let term = node.term.map_or_else(|| "?".to_owned(), |term| term.to_string());
+            column = format!("t{term:<3} {role:<8} c{}", node.commit);
         }
         let (seconds, nanos) = (at_ns / 1_000_000_000, at_ns % 1_000_000_000);
         format!("{seconds:>4}.{nanos:09} {source:<6} {column:<20} {text}")
