@@ -5,6 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use super::program;
+use crate::plan::Plan;
 use crate::scenario::Leases;
 
 /// A link to the page, so that the package contains it.
@@ -82,6 +84,23 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// The file of the plan that shows a bug.
 pub(crate) fn saved_plan(id: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("planted").join(format!("{id}.json"))
+}
+
+/// Refuses a plan whose planted bug is in `raft::machine`, if this program simulates the store. It would pass, and prove nothing.
+pub(crate) fn check_program(path: &Path, plan: &Plan) -> Result<(), String> {
+    let bug = all().into_iter().find(|bug| plan.mutant.as_deref() == Some(bug.id));
+    match bug.and_then(|bug| bug.test_target()) {
+        Some(test) if !program::is_test() => {
+            // A test runs in the directory of its package.
+            let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+            Err(format!(
+                "{}: the store's runs do not contain its planted bug; use RAFTKV_SIM='replay {}' cargo test --test {test}",
+                path.display(),
+                absolute.display()
+            ))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// All planted bugs: sorted by name, and those that need a second one last.

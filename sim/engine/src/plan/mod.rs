@@ -195,8 +195,21 @@ impl Plan {
 
     /// Refuses settings with which no cluster can work.
     fn check_settings(&self) -> Result<(), String> {
-        if self.scenario.raft.tick_ns == 0 {
-            return Err("tick_ns is 0".to_owned());
+        let Scenario { raft, storage, workload, .. } = &self.scenario;
+        let positive = [
+            ("tick_ns", raft.tick_ns),
+            ("append_bytes_max", raft.append_bytes_max),
+            ("inflight_messages_max", raft.inflight_messages_max.into()),
+            ("inflight_bytes_max", raft.inflight_bytes_max),
+            ("log_bytes_max", raft.log_bytes_max),
+            ("uncommitted_bytes_max", raft.uncommitted_bytes_max),
+            ("unapplied_bytes_max", raft.unapplied_bytes_max),
+            ("checkpoint_bytes", storage.checkpoint_bytes),
+            ("clients", workload.clients.into()),
+            ("timeout_ns", workload.timeout_ns),
+        ];
+        if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
+            return Err(format!("{name} is 0, and must be at least 1"));
         }
         if self.scenario.clocks.iter().any(|clock| clock.drift_ppm.unsigned_abs() > DRIFT_PPM_MAX) {
             return Err(format!("the drift_ppm of a clock must be within ±{DRIFT_PPM_MAX}"));

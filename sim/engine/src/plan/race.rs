@@ -29,14 +29,18 @@ pub fn job_of(step: &str) -> &str {
     step.split_once('/').map_or(step, |(job, _)| job)
 }
 
-/// What a plan needs so that its nodes reach a step.
-pub(crate) fn needs(step: &str) -> &'static str {
-    match job_of(step) {
-        "range" | "range-stream" | "backup" | "etcd-backup" | "hash" | "lock" => {
-            "a format of 9 or more, and a seed that draws clients of etcd's API"
-        }
-        "compaction" => "a format of 9 or more, and a seed that draws automatic compaction",
-        "transfer" | "load" => "three nodes or more, and a retain_log_bytes of 0",
+/// What a plan lacks if its nodes have not reached a step.
+pub(crate) fn needs(step: &str, scenario: &Scenario, has_etcd_api: bool) -> &'static str {
+    let job = job_of(step);
+    let is_of_etcd_api = ["range", "range-stream", "backup", "etcd-backup", "hash", "lock"].contains(&job);
+    if !has_etcd_api && (is_of_etcd_api || job == "compaction") {
+        return "a format of 9 or more";
+    }
+    let sends_snapshots = scenario.nodes >= 3 && scenario.storage.retain_log_bytes == 0;
+    match job {
+        _ if is_of_etcd_api => "a call of etcd's API that gets so far: try fewer skips or another seed",
+        "compaction" => "an automatic compaction: try fewer skips or another seed",
+        "transfer" | "load" if !sends_snapshots => "three nodes or more, and a retain_log_bytes of 0",
         _ => "its job to run often: try fewer skips, a smaller checkpoint_bytes or another seed",
     }
 }

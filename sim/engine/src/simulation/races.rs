@@ -101,7 +101,7 @@ impl Simulation {
         match hold {
             Some(hold) => self.compete(step, hold, &race.rivals, steps).await?,
             None => {
-                let needs = crate::plan::race::needs(step);
+                let needs = crate::plan::race::needs(step, &self.context.scenario, self.context.has_etcd_api);
                 self.note(&format!(
                     "race: no node has reached the step {step} after {} skips; it needs {needs}",
                     race.skips

@@ -40,6 +40,9 @@ fn check(file: &Path, steps_max: u64) -> u8 {
         }
     };
     let operations = history.operations().len();
+    if operations == 0 {
+        eprintln!("warning: {shown} has no operations, so it proves nothing");
+    }
     match checker::check(&history, steps_max) {
         Verdict::Linearizable => {
             println!("{shown}: linearizable ({operations} operations)");

@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::Args;
 
 use super::Ended;
-use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{Run, TIMEOUT_SECONDS, case, child, parse_seconds};
 use crate::explain::trace::{self, Print};
 use crate::explain::why::Why;
@@ -39,8 +38,7 @@ pub struct Arguments {
 /// Runs the command.
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
-    let plan = run.plan()?;
-    warn_of_ignored(run, &plan);
+    let plan = run.checked_plan()?;
     if let Some(path) = save_plan {
         // Without its planted bug, the plan would pass.
         let mut saved = plan.clone();
@@ -57,9 +55,19 @@ pub fn run(arguments: &Arguments) -> Ended {
     let printed = if is_analysed { Print::WithLogs } else { show };
     let mut command = child::command(run, printed);
     if let Some(path) = history {
+        // This also empties the history of an earlier run, which a panic would leave in place.
+        std::fs::write(path, "").map_err(|error| format!("{}: {error}", path.display()))?;
         command.arg("--history").arg(path);
     }
     let end = child::run(command, *timeout, show);
+    if let Some(path) = history
+        && path.metadata().is_ok_and(|file| file.is_file() && file.len() == 0)
+    {
+        eprintln!(
+            "warning: {} is empty. A run records no history with --harsh or --operator, or if it panics or hangs.",
+            path.display()
+        );
+    }
     let (failure, outcome) = (end.failure.clone(), end.outcome);
     if is_analysed {
         let timeline = end.timeline();
@@ -77,9 +85,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         && failure.is_none()
         && !run.options.ignore_mutant
     {
-        println!(
-            "\nthe planted bug {mutant:?} has not shown: its name is misspelt, or the plan is stale or for another state machine"
-        );
+        println!("\nthe planted bug {mutant:?} has not shown: the plan needs another seed, or is stale");
     }
     match &failure {
         None => println!("\npassed"),

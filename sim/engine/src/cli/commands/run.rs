@@ -1,14 +1,13 @@
 //! `raftkv-sim run`: runs many seeds or plans, each in its own process.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::PathBuf;
 
 use clap::Args;
 
 use super::Ended;
-use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{self, Run, RunOptions, SeedOrPlan, Sweep, parse_seeds};
-use crate::plan::Plan;
 
 /// The arguments of `raftkv-sim run`.
 ///
@@ -17,8 +16,8 @@ use crate::plan::Plan;
 #[derive(Args, Debug)]
 pub struct Arguments {
     /// How many new seeds to run; their range is printed.
-    #[arg(long, default_value_t = 100, conflicts_with_all = ["seeds", "plan"])]
-    count: u64,
+    #[arg(long, default_value = "100", conflicts_with_all = ["seeds", "plan"])]
+    count: NonZeroU64,
     /// Run these seeds: A..B, without B.
     #[arg(long, value_name = "A..B", value_parser = parse_seeds, conflicts_with = "plan")]
     seeds: Option<Range<u64>>,
@@ -36,10 +35,10 @@ pub fn run(arguments: Arguments) -> Ended {
     let Arguments { count, seeds, plan: plans, options, sweep } = arguments;
     let run = |source| Run { source, options };
     for path in &plans {
-        warn_of_ignored(&run(SeedOrPlan::Plan(path.clone())), &Plan::load(path)?);
+        run(SeedOrPlan::Plan(path.clone())).checked_plan()?;
     }
     let totals = if plans.is_empty() {
-        let seeds = seeds.unwrap_or_else(|| new_seeds(count));
+        let seeds = seeds.unwrap_or_else(|| new_seeds(count.get()));
         let count = usize::try_from(seeds.end - seeds.start).unwrap_or(usize::MAX);
         runner::sweep(count, |at| run(SeedOrPlan::Seed(seeds.start + at as u64)), &sweep)
     } else {

@@ -7,7 +7,6 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
-use crate::cli::runner::warnings::warn_of_ignored;
 use crate::cli::runner::{Processes, Run, child};
 use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink};
 use crate::cli::{planted, program};
@@ -38,8 +37,12 @@ pub struct Arguments {
 /// Runs the command. The exit code is 1 if there was nothing to shrink.
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, output, processes, runs_max, quiet } = arguments;
-    let mut plan = run.plan()?;
-    warn_of_ignored(run, &plan);
+    let mut plan = run.checked_plan()?;
+    if let Some(path) = output
+        && !path.with_file_name(".").is_dir()
+    {
+        return Err(format!("{}: its directory does not exist", path.display()).into());
+    }
     // The small plan must name the planted bug that it needs.
     let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
     plan.mutant = mutant.filter(|_| !run.options.ignore_mutant);
@@ -55,6 +58,9 @@ pub fn run(arguments: &Arguments) -> Ended {
     let path = output.clone().unwrap_or_else(|| default_path(&small));
     small.save(&path)?;
     report(&small, &found, before, &runner, &path);
+    if !quiet {
+        print_run(&small, &found);
+    }
     println!("\nFAILED: {}\n    {}", found.failure, child::reproduce(&Run::of_plan(path)));
     Ok(0)
 }
@@ -91,7 +97,12 @@ fn report(plan: &Plan, found: &Found, before: Size, runner: &TrialRunner, path: 
     let per_cent = 100.0 * after.steps() as f64 / before.steps().max(1) as f64;
     println!("shrunk in {} runs to {per_cent:.1} % of its faults and operations:", runner.runs());
     println!("    before: {before}\n    after:  {after}\n    rule:   {}", Signature::of(&found.failure));
-    println!("    plan:   {}\n", path.display());
+    println!("    plan:   {}", path.display());
+}
+
+/// Prints the faults, the operations and the end of the timeline.
+fn print_run(plan: &Plan, found: &Found) {
+    println!();
     for scheduled in &plan.faults {
         println!("  {:>10.3} ms  fault {}: {}", millis(scheduled.at_ns), scheduled.number, scheduled.fault);
     }

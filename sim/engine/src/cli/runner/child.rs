@@ -151,9 +151,7 @@ pub fn command(run: &Run, print: Print) -> Command {
     // A run is short, so memory that it frees need not go back to the kernel in between.
     command.env("MALLOC_TRIM_THRESHOLD_", "1073741824");
     // A process has the planted bug that its environment names. If the plan cannot be read, the process says why.
-    if let SeedOrPlan::Plan(path) = &run.source
-        && let Ok(Plan { mutant: Some(mutant), .. }) = Plan::load(path)
-    {
+    if let Some(mutant) = mutant_of_plan(run) {
         command.env("RAFTKV_MUTANT", mutant);
         if run.options.ignore_mutant {
             command.env_remove("RAFTKV_MUTANT");
@@ -166,12 +164,24 @@ pub fn command(run: &Run, print: Print) -> Command {
 /// The command with which a user can repeat the run.
 pub fn reproduce(run: &Run) -> String {
     let mut words = vec!["replay".to_owned()];
-    words.extend(run.to_command_line());
+    words.extend(run.to_command_line().into_iter().map(quoted));
     let command = program::typed(&words);
     match std::env::var("RAFTKV_MUTANT") {
-        Ok(bug) => format!("RAFTKV_MUTANT={bug} {command}"),
-        Err(_) => command,
+        Ok(bug) if mutant_of_plan(run).is_none() => format!("RAFTKV_MUTANT={bug} {command}"),
+        _ => command,
     }
+}
+
+/// The planted bug that the run's plan names. It overrides `RAFTKV_MUTANT`.
+fn mutant_of_plan(run: &Run) -> Option<String> {
+    let SeedOrPlan::Plan(path) = &run.source else { return None };
+    Plan::load(path).ok()?.mutant
+}
+
+/// Quotes a word for the shell, if it needs that. The arguments of a test are quoted as a whole.
+fn quoted(word: String) -> String {
+    let is_plain = word.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it));
+    if is_plain || program::is_test() { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Runs `command` until it ends, and kills it after `timeout`. Prints its messages and the events that `show` includes,
@@ -220,6 +230,12 @@ fn start(mut command: Command) -> std::io::Result<(std::io::PipeReader, Child)> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_word_that_the_shell_would_change_is_quoted() {
+        assert_eq!(quoted("sim/a-b.json".to_owned()), "sim/a-b.json");
+        assert_eq!(quoted("it's a.json".to_owned()), r"'it'\''s a.json'");
+    }
 
     #[test]
     fn a_panic_in_the_standard_library_names_its_caller() {

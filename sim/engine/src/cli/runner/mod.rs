@@ -10,6 +10,7 @@ pub mod child;
 mod pairs;
 pub(crate) mod warnings;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -99,6 +100,7 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     let begun = now();
     let totals = Mutex::new(Totals::default());
+    let page_names = Mutex::default();
     // The sweep ends when an attempt returns something.
     sweep.processes.find_first(count, |at| {
         let (run, started) = (run(at), now());
@@ -118,7 +120,7 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
         bar.set_message(format!("{}, {failed} failed", totals.speed(begun.elapsed())));
         drop(totals);
         let has_page = !line.passed && failed <= PAGES_MAX && !sweep.no_pages;
-        let page = if has_page { write_case(&run, sweep) } else { String::new() };
+        let page = if has_page { write_case(&run, sweep, &page_names) } else { String::new() };
         bar.inc(1);
         print_run(sweep, &bar, &line, &page);
         if let SeedOrPlan::Plan(path) = &run.source
@@ -140,9 +142,10 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
 }
 
 /// Writes the plan and the page of a failing run. Returns a line that says where.
-fn write_case(run: &Run, sweep: &Sweep) -> String {
+fn write_case(run: &Run, sweep: &Sweep, names: &Mutex<BTreeSet<String>>) -> String {
+    let name = case::unique_name(run, &mut names.lock());
     let directory = sweep.pages.clone().unwrap_or_else(default_pages);
-    match case::write(run, sweep.processes.timeout, &directory) {
+    match case::write(run, &name, sweep.processes.timeout, &directory) {
         Ok(page) => format!("\n    the page of the run: {}", page.display()),
         Err(error) => format!("\n    no page of the run: {error}"),
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{Run, SeedOrPlan};
 use crate::check::coverage;
 use crate::cli::planted;
-use crate::plan::{Fault, Plan, ScheduledFault, race};
+use crate::plan::{FORMAT_WITH_ETCD_API, Fault, Plan, ScheduledFault, race};
 use crate::report::Counts;
 use crate::scenario::{Fixed, Leases};
 
@@ -61,7 +61,7 @@ pub(super) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
             eprintln!(
                 "warning: {}: no event has raced with the step {step}, which needs {}",
                 path.display(),
-                race::needs(step)
+                race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
             );
         }
     }
