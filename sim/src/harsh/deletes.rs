@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::DeleteRangeRequest;
@@ -500,43 +501,52 @@ impl Filling<'_> {
         self.pause(3 * SECOND).await
     }
 
-    /// Tries each member. Returns whether one has answered.
-    async fn delete_with_old_values(&self) -> bool {
+    /// Tries each member. Returns the last error if none has answered.
+    async fn delete_with_old_values(&self) -> Result<(), String> {
         let (key, range_end) = bounds(KeyRange::Prefix(PREFIX.into()));
         let request = DeleteRangeRequest { key, range_end, prev_kv: true };
+        let mut error = String::new();
         for node in self.members {
             let mut client = KvClient::new(Channel::anonymous(&self.steps.context, 1, *node));
             match grpc::within(&self.steps.context, 10 * SECOND, client.delete_range(request.clone())).await {
-                Ok(_) => return true,
+                Ok(_) => return Ok(()),
                 Err(status) => {
-                    self.steps.note(&format!("the delete on n{node} has failed: {}", status.message()))
+                    error = format!("the delete on n{node} has failed: {}", status.message());
+                    self.steps.note(&error);
                 }
             }
         }
-        false
+        Err(error)
     }
 
     async fn compact(&self) -> Result<(), Failure> {
         let model = &self.steps.workload.model;
         let revision = model.now().revision();
         // An attempt with an unknown outcome may have worked, and the next one is then refused.
-        let attempt =
-            async || self.client.compact(revision).await.is_ok() || model.now().compacted() >= revision;
+        let attempt = async || match self.client.compact(revision).await {
+            Err(error) if model.now().compacted() < revision => Err(error),
+            _ => Ok(()),
+        };
         self.repeat("the history is compacted", attempt).await
     }
 
     async fn insist(&self, what: &str, operation: Operation) -> Result<(), Failure> {
-        self.repeat(what, async || self.client.operate(operation.clone()).await.is_ok()).await
+        self.repeat(what, async || self.client.operate(operation.clone()).await.map(drop)).await
     }
 
     /// Repeats an attempt until it succeeds.
-    async fn repeat(&self, what: &str, attempt: impl AsyncFn() -> bool) -> Result<(), Failure> {
+    async fn repeat<E: Display>(
+        &self,
+        what: &str,
+        attempt: impl AsyncFn() -> Result<(), E>,
+    ) -> Result<(), Failure> {
         let end_ns = self.steps.context.time.now_ns() + HEAL_NS_MAX;
-        while !attempt().await {
+        while let Err(error) = attempt().await {
             self.expect_no_full_log()?;
             if self.steps.context.time.now_ns() >= end_ns {
                 let stuck = self.steps.stuck(what, HEAL_NS_MAX).await;
-                return Err(Failure::new(ROOM, stuck.detail + &self.disk_usage()));
+                let text = format!("{}\n  the last error: {error}{}", stuck.detail, self.disk_usage());
+                return Err(Failure::new(ROOM, text));
             }
             self.pause(SECOND / 2).await?;
         }

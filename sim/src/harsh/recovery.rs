@@ -113,12 +113,18 @@ impl HarshSteps<'_> {
         let is_lost = |pair: &&kv::command::KeyValue| {
             plan.lost.iter().any(|it| (&it.key, it.revision) == (&pair.key, pair.mod_revision))
         };
-        match pairs.iter().filter(is_lost).find(|pair| self.must_serve(pair)) {
-            Some(pair) => Err(Failure::new(
-                RULE,
-                format!("it gives up {}, of which a copy is left", pair.key.escape_ascii()),
-            )),
-            None => Ok(()),
-        }
+        let Some(pair) = pairs.iter().filter(is_lost).find(|pair| self.must_serve(pair)) else {
+            return Ok(());
+        };
+        let survivors: Vec<String> = plan.survivors.iter().map(|it| it.member.to_string()).collect();
+        let text = format!(
+            "it gives up {} of revision {}, but {}\n  it has chosen {} of the survivors {}",
+            pair.key.escape_ascii(),
+            pair.mod_revision,
+            self.copies_of(pair),
+            plan.chosen,
+            survivors.join(" ")
+        );
+        Err(Failure::new(RULE, text))
     }
 }

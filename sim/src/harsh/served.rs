@@ -39,6 +39,14 @@ impl HarshSteps<'_> {
         pair.value.is_empty() || self.workload.id_of(pair).is_some_and(|id| self.is_owed(id))
     }
 
+    /// Says where the copies of a pair are. This reads all disks, so it is only for the message of a failure.
+    pub(super) fn copies_of(&self, pair: &KeyValue) -> String {
+        match self.workload.id_of(pair) {
+            Some(id) => format!("the value is intact in {:?}", self.files_with(id)),
+            None => "the value needs no value file".to_owned(),
+        }
+    }
+
     /// The first key that a member must serve and does not.
     fn unserved(&self, node: u8) -> Option<String> {
         let Some(reader) = self.reader(node) else { return Some(format!("n{node} runs")) };
@@ -134,15 +142,15 @@ impl HarshSteps<'_> {
     fn only_losses_are_named(&self) -> Result<(), Failure> {
         self.collect_names();
         let (pairs, named) = (self.workload.pairs(), self.workload.named.lock().clone());
-        let is_owed = |(key, revision, _): &(String, u64, u8)| {
-            pairs.iter().any(|pair| {
-                pair.key == key.as_bytes() && pair.mod_revision == *revision && self.must_serve(pair)
-            })
-        };
-        named.into_iter().find(is_owed).map_or(Ok(()), |(key, revision, node)| {
-            let text = format!("n{node} has called {key} of revision {revision} lost, but a copy is left");
-            Err(Failure::new(HONESTY, text).seen_in([Witness::Node { node }]))
-        })
+        for (key, revision, node) in named {
+            let is_named = |pair: &&KeyValue| pair.key == key.as_bytes() && pair.mod_revision == revision;
+            if let Some(pair) = pairs.iter().filter(is_named).find(|pair| self.must_serve(pair)) {
+                let copies = self.copies_of(pair);
+                let text = format!("n{node} has called {key} of revision {revision} lost, but {copies}");
+                return Err(Failure::new(HONESTY, text).seen_in([Witness::Node { node }]));
+            }
+        }
+        Ok(())
     }
 
     /// In a cluster that is beyond repair, a member that confirms a read, and so is ready, must serve the keys too.

@@ -270,7 +270,7 @@ impl Processes {
                 let (key, sent_ns) = (self.next_key(), time.now_ns());
                 let put = api.operate(Operation::Put(Put::new(format!("k{key}"), "v")));
                 if let Ok(Ok(_)) = timeout(&self.clock(), Duration::from_secs(2), put).await {
-                    self.acknowledge(cluster, key, sent_ns);
+                    self.acknowledge(pod, cluster, key, sent_ns);
                 }
             }
         };

@@ -76,6 +76,9 @@ pub(super) fn check_reason(
     if names_call || names_damage || names_full_disk {
         return Ok(());
     }
-    let text = format!("no fault on the disk of n{node} explains why it stops: {why}");
+    let mut text = format!("n{node} stops with a reason that names none of the faults on its disk: {why}");
+    if let Some((call, path)) = machine.disk().failed().last() {
+        text += &format!("\n  the last call that failed: {call:?} of {}", path.display());
+    }
     Err(Failure::new(RULE, text).seen_in([Witness::Node { node }]))
 }

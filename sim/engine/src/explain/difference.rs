@@ -22,8 +22,12 @@ pub fn difference(found: &impl Debug, expected: &impl Debug) -> String {
 
 fn describe(found: &BTreeMap<String, String>, expected: &BTreeMap<String, String>) -> String {
     let paths: BTreeSet<&String> = found.keys().chain(expected.keys()).collect();
-    let differing: Vec<_> =
-        paths.into_iter().filter(|path| found.get(*path) != expected.get(*path)).collect();
+    let differs = |path: &&String| match (found.get(*path), expected.get(*path)) {
+        // The other side has a struct there, whose fields are listed.
+        (Some(only), None) | (None, Some(only)) => only != "None",
+        (found, expected) => found != expected,
+    };
+    let differing: Vec<_> = paths.into_iter().filter(differs).collect();
     let of_field = |path: &&String| {
         let [found, expected] =
             [found, expected].map(|side| side.get(*path).map_or("nothing", String::as_str));

@@ -215,7 +215,7 @@ async fn write(pods: &Pods<OnPods>, pod: usize, node: &RawNode, seed: u64) -> In
             let (key, sent_ns) = (pods.next_key(), time.now_ns());
             let command = node.read(|_, state| (pods.service.draw)(&mut random, state, key));
             let Ok(response) = node.call(&command).await else { continue };
-            pods.acknowledge(cluster, key, sent_ns);
+            pods.acknowledge(pod, cluster, key, sent_ns);
             let (index, mut indexes) =
                 (decode::<u64>(&response).expect("an index"), pods.service.indexes.lock());
             if let Some(earlier) =

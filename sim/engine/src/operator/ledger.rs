@@ -18,10 +18,20 @@ const GRACE_NS: u64 = 4 * SECOND;
 /// Keys, by their numbers.
 pub type Keys = BTreeSet<u32>;
 
+/// The pod and the cluster that have acknowledged a write, and when it was sent.
+#[derive(Clone, Copy)]
+pub(super) struct Receipt {
+    pub(super) pod: usize,
+    pub(super) cluster: u128,
+    pub(super) sent_ns: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Ledger {
     last_key: u32,
     acknowledged: BTreeMap<u128, Keys>,
+    /// Who has acknowledged each key.
+    receipts: BTreeMap<u32, Receipt>,
     /// The acknowledged keys that the operator has not given up.
     owed: Keys,
     /// The keys that any member of each cluster has applied.
@@ -45,13 +55,9 @@ impl Ledger {
     }
 
     /// `is_judged`: the pods reach each other and have the whole list.
-    pub(super) fn acknowledge(
-        &mut self,
-        cluster: u128,
-        key: u32,
-        sent_ns: u64,
-        is_judged: bool,
-    ) -> Result<(), Failure> {
+    pub(super) fn acknowledge(&mut self, key: u32, receipt: Receipt, is_judged: bool) -> Result<(), Failure> {
+        let Receipt { cluster, sent_ns, .. } = receipt;
+        self.receipts.insert(key, receipt);
         self.acknowledged.entry(cluster).or_default().insert(key);
         self.owed.insert(key);
         if !is_judged || sent_ns < self.calm.0 + GRACE_NS {
@@ -64,6 +70,13 @@ impl Ledger {
                 format!("both {} and {} do", ClusterId(other), ClusterId(cluster)),
             )),
         }
+    }
+
+    /// Says when and by whom a key was acknowledged.
+    pub(super) fn origin(&self, key: u32) -> String {
+        let Receipt { pod, cluster, sent_ns } = self.receipts[&key];
+        let seconds = sent_ns as f64 / SECOND as f64;
+        format!("it was sent at {seconds:.3} s, and p{pod} of cluster {} acknowledged it", ClusterId(cluster))
     }
 
     pub(super) fn has_acknowledged(&self, cluster: u128) -> bool {
@@ -110,7 +123,7 @@ impl Ledger {
                 Some(Some(key)) => {
                     return Err(Failure::new(
                         NOTHING_DISCARDED,
-                        format!("{id} had k{key}, which no recovery has"),
+                        format!("{id} had k{key}, which no recovery has; {}", self.origin(*key)),
                     ));
                 }
                 Some(None) => {}

@@ -108,10 +108,15 @@ impl<S: Service> Operator<'_, S> {
         for pod in 1..self.size {
             let found = self.keys_of(pod).await?;
             if let Some(lost) = expected.difference(&found).next() {
-                return Err(Failure::new(NO_LOSS, format!("k{lost} is missing on p{pod}")));
+                return Err(self.lost_write(*lost, pod));
             }
         }
         Ok(())
+    }
+
+    fn lost_write(&self, key: u32, pod: usize) -> Failure {
+        let origin = self.pods.ledger(|ledger| ledger.origin(key));
+        Failure::new(NO_LOSS, format!("k{key} is missing on p{pod}; {origin}"))
     }
 
     async fn act(&mut self, act: Act) -> Result<(), Failure> {
@@ -333,7 +338,7 @@ impl<S: Service> Operator<'_, S> {
             self.pods.take_stock();
             let Some(found) = self.pods.confirmed_keys(0).await else { continue };
             if let Some(lost) = expected.difference(&found).next() {
-                return Err(Failure::new(NO_LOSS, format!("k{lost} is missing")));
+                return Err(self.lost_write(*lost, 0));
             }
             self.pods.ledger(|ledger| ledger.check_set_aside())?;
             self.pods

@@ -20,7 +20,7 @@ use raft::lineage;
 use raft::node::{Environment, RaftHandle};
 use raft::supervisor::decide::{Bootstrap, List};
 
-use super::ledger::{Keys, Ledger};
+use super::ledger::{Keys, Ledger, Receipt};
 use super::small_node::{self, DATA_DIR};
 use crate::cluster::probes;
 use crate::context::RunContext;
@@ -282,10 +282,11 @@ impl<S: Service> Pods<S> {
         self.ledger(|ledger| ledger.disturb(self.context.time.now_ns()));
     }
 
-    pub fn acknowledge(&self, cluster: u128, key: u32, sent_ns: u64) {
+    pub fn acknowledge(&self, pod: usize, cluster: u128, key: u32, sent_ns: u64) {
         self.context.count("acknowledged_writes");
         let state = &mut *self.state.lock();
-        if let Err(failure) = state.ledger.acknowledge(cluster, key, sent_ns, !state.is_apart) {
+        let receipt = Receipt { pod, cluster, sent_ns };
+        if let Err(failure) = state.ledger.acknowledge(key, receipt, !state.is_apart) {
             self.context.invariants.fail(failure);
         }
     }

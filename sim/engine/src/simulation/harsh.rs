@@ -82,6 +82,12 @@ impl Simulation {
         self.nemesis.conservation.lock().is_owed(id)
     }
 
+    /// The files of all machines that have an intact copy of a value.
+    pub fn files_with(&self, id: u32) -> BTreeSet<String> {
+        let census = self.nemesis.census(&self.cluster.machines().collect());
+        census.of(id).map(|copy| copy.path.display().to_string()).collect()
+    }
+
     /// Flips a bit of the same current value on each of these nodes.
     pub fn damage_one_value(&self, nodes: &BTreeSet<u8>) {
         // No fault of a plan has this number.

@@ -182,6 +182,14 @@ fn explain_leader(steps: &mut Vec<Step>, leader: u8, status: &NodeStatus, states
         let Some(state) = states.get(&node) else { continue };
         if peer.matched < core.last.index || peer.space != Space::Ample {
             explain_follower(steps, leader, peer, (node, state), status.snapshot_delay);
+        } else if let Some(own) = &state.status
+            && own.core.commit < commit
+        {
+            let line = format!(
+                "n{leader} believes that n{node} has all entries; the log of n{node} ends with {}, committed there is {}",
+                own.core.last, own.core.commit
+            );
+            steps.push(step(Reason::Unknown, line, []));
         }
     }
 }

@@ -232,7 +232,7 @@ pub(super) async fn restore_and_start(errand: &mut Errand) -> Option<()> {
         let ttl_ms =
             state.leases.iter().find(|(id, _)| id.get() == lease.cast_unsigned()).map(|(_, ttl_ms)| *ttl_ms);
         errand.require(RULE, ttl_ms == Some(LONG_TTL.unsigned_abs() * 1_000), || {
-            format!("lease {lease} has {ttl_ms:?} ms in a backup")
+            format!("lease {lease:x} has {ttl_ms:?} ms in a backup")
         });
         let (found, expected) = (describe_users(&state.auth), describe_users(&before));
         errand.require(RULE, found == expected, || {

@@ -43,7 +43,7 @@ impl Lease {
     }
 
     fn found(&self, errand: &Errand, by: &str) {
-        errand.require(RULE, !self.has_ended, || format!("{by} finds lease {}, which has ended", self.id));
+        errand.require(RULE, !self.has_ended, || format!("{by} finds lease {:x}, which has ended", self.id));
     }
 
     fn missed(&mut self, errand: &Errand, by: &str) {
@@ -53,7 +53,7 @@ impl Lease {
         errand.require(
             "leases live as long as promised",
             early_ms == 0 || is_revoked || errand.context().has_clock_faults,
-            || format!("{by} does not find lease {}, {early_ms} ms before its end", self.id),
+            || format!("{by} does not find lease {:x}, {early_ms} ms before its end", self.id),
         );
         self.has_ended = true;
     }
@@ -145,7 +145,7 @@ async fn keep_alive(errand: &mut Errand, lease: &mut Lease) -> Option<()> {
                 }
                 Some(answer) if answer == (id, 0) && id == lease.id => lease.missed(errand, "a renewal"),
                 Some(answer) if answer == (id, 0) => {}
-                _ => errand.fail(RULE, &format!("the renewal of lease {id} is answered with {response:?}")),
+                _ => errand.fail(RULE, &format!("the renewal of lease {id:x} is answered with {response:?}")),
             }
         }
         errand.pause(400 * MILLISECOND).await;
@@ -171,7 +171,7 @@ async fn report(errand: &mut Errand, lease: &mut Lease, key: &str) -> Option<()>
         && (report.id, report.granted_ttl) == (lease.id, lease.ttl)
         && report.keys == Vec::from_iter(with_keys.then_some(key));
     errand.require(RULE, is_right, || {
-        format!("lease {} of {} s with the key {key} is reported as {report:?}", lease.id, lease.ttl)
+        format!("lease {:x} of {} s with the key {key} is reported as {report:?}", lease.id, lease.ttl)
     });
     Some(())
 }

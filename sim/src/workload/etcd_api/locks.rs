@@ -70,7 +70,7 @@ fn claim_released(errand: &Errand, rule: &'static str, key: Bytes, created: Revi
 async fn lost(errand: &Errand, rule: &'static str, key: &Bytes, lease: i64) -> Option<()> {
     let report = leases::time_to_live(errand, lease, false).await?;
     errand.require(rule, report.ttl == -1, || {
-        format!("the holder has lost {key:?}, although lease {lease} lives")
+        format!("the holder has lost {key:?}, although lease {lease:x} lives")
     });
     None
 }
@@ -184,7 +184,7 @@ pub(super) async fn abandoned_place(errand: &mut Errand) -> Option<()> {
         !is_calm || !next.is_err_and(|status| status.code() == Code::Cancelled),
         || {
             format!(
-                "{name:?} is released and its other client has given up, but lease {} does not get it",
+                "{name:?} is released and its other client has given up, but lease {:x} does not get it",
                 leases[2]
             )
         },

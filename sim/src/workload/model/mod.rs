@@ -122,9 +122,16 @@ impl Model {
         let replay = self.now();
         let differences = self.readers().into_iter().filter_map(|(node, reader)| {
             let compared = replay.check_node(node, &reader).and_then(|()| replay.check_pairs(node, &reader));
-            compared.and_then(|()| replay.check_history(node, &reader, 1..=reader.revision())).err()
+            let failure =
+                compared.and_then(|()| replay.check_history(node, &reader, 1..=reader.revision())).err()?;
+            if failure.rule != stores::READABLE {
+                return Some(failure.detail);
+            }
+            // A failed read is no difference, so its site is left out.
+            let error = failure.detail.lines().next().unwrap_or_default();
+            Some(format!("n{node} could not be compared with the model, which may be unrelated: {error}"))
         });
-        let mut lines: Vec<_> = differences.map(|failure| failure.detail).collect();
+        let mut lines: Vec<_> = differences.collect();
         if lines.is_empty() {
             lines.push("the keys, history, users and alarms of all nodes equal the model's. It cannot see their sessions, leases and times".to_owned());
         }

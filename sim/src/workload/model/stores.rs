@@ -18,6 +18,7 @@ use crate::random::Random;
 use crate::report::Failure;
 
 const RULE: &str = "stored changes equal the model's";
+pub(super) const READABLE: &str = "history is readable";
 
 fn all_keys(revision: Revision) -> Range {
     Range { revision: Some(revision), ..Range::of(KeyRange::Prefix(Bytes::new())) }
@@ -67,7 +68,7 @@ impl Replay {
             let changed = changed.map(|range| Range { range, ..all_keys(revision) });
             for range in changed.chain([Range { keys_only: true, ..all_keys(revision) }]) {
                 let found = reader.range(&range).map_err(|error| {
-                    Failure::new("history is readable", format!("revision {revision}: {error}"))
+                    Failure::new(READABLE, format!("revision {revision}: {error}"))
                         .at(Site::on(node).revision(revision))
                 })?;
                 self.check_range(&range, &found)
