@@ -58,8 +58,8 @@ impl Machine {
         let disk: SharedDisk = Arc::new(self.disk().process_crash_image());
         let log = (!self.was_hit(Part::Log))
             .then(|| raft::wal::inspect(&disk, &data_dir(self.node()).join("logs")).ok());
-        let segments =
-            log.flatten().into_iter().flat_map(|log| log.segments).filter(|segment| segment.is_live);
+        let intact = log.flatten().filter(|log| log.fault.is_none());
+        let segments = intact.into_iter().flat_map(|log| log.segments).filter(|segment| segment.is_live);
         UsableFiles {
             segments: segments.map(|segment| segment.path).collect(),
             has_tables: !(self.was_hit(Part::Store) && self.was_hit(Part::Other)),
