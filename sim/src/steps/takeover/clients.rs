@@ -254,13 +254,17 @@ impl Client {
     /// Reads what a new member has, however old that is.
     async fn read_copy(&mut self) -> Result<(), Failure> {
         self.pause(60 * MILLISECOND).await;
-        let mut kv = KvClient::new(self.sites.channel(own_address(self.random.range(NEW))));
+        let address = own_address(self.random.range(NEW));
+        let mut kv = KvClient::new(self.sites.channel(address.clone()));
         let read = pb::RangeRequest { key: LASTING.into(), serializable: true, ..Default::default() };
         match (self.call(kv.range(read)).await, self.ledger.lock().lasting_since) {
             (Ok(found), Some(since)) if found.kvs.is_empty() && revision(found.header) >= since => {
                 Err(Failure::new(
                     WHOLE,
-                    format!("at revision {}, the key of revision {since} is missing", revision(found.header)),
+                    format!(
+                        "a serializable read at {address} has revision {}, and lacks the key of revision {since}",
+                        revision(found.header)
+                    ),
                 ))
             }
             _ => Ok(()),

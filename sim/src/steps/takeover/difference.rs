@@ -39,7 +39,7 @@ impl Operator {
         let pairs = self.client.call(KvClient::new(channel).range(all)).await.ok()?.kvs;
         let described = pairs.into_iter().map(|pair| {
             let version = format!(
-                "version {} of revision {} ({} bytes, lease {})",
+                "version {} of revision {} ({} bytes, lease {:x})",
                 pair.version,
                 pair.mod_revision,
                 pair.value.len(),
