@@ -247,7 +247,7 @@ impl<S: StateMachine> EventLoop<S> {
         let oldest_write = self.unfinished.front().map(|ready| ready.number);
         self.recorder.tick(&self.raft, oldest_write);
         self.update_unmeasured();
-        self.window.tick(self.roomy_voters_lag());
+        self.tick_lag_of_roomy_voters();
         self.disk.tick(&self.raft, oldest_write);
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);

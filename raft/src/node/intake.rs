@@ -41,10 +41,13 @@ impl<S: StateMachine> EventLoop<S> {
             self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
         }
         let lags = self.roomy_voters_lag();
+        if !lags {
+            self.window.end_lag();
+        }
         // Writes wait for a short lag. In a long one they are refused, or deletes would wait behind them.
         let has_lagged_long = lags && self.window.lag_ticks() > self.options.core.election_timeout_ticks;
         let window = if has_lagged_long || !self.raft.has_space_to_grow() {
-            // All writes are refused, and nobody should wait for that.
+            // Each write is refused below, so the window need not hold any back.
             Window::Unlimited
         } else if lags {
             Window::Paused
@@ -79,11 +82,25 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
-    /// Whether the voters with ample space are behind by more than the smallest write window. Their reports do not count what they
-    /// have yet to store. If the leader relied on those, it would fill the other disks until no delete fits.
-    pub(super) fn roomy_voters_lag(&self) -> bool {
+    /// Whether the voters with ample space are behind by more than the smallest write window, or than the log in memory.
+    /// Their reports do not count what they have yet to store. If the leader relied on those, it would fill the other disks until no delete fits.
+    fn roomy_voters_lag(&self) -> bool {
         self.raft.quorum_with_space_lags(self.options.space.window_bytes_min())
             && !crate::mutant!("slow-follower-ample")
+    }
+
+    pub(super) fn tick_lag_of_roomy_voters(&mut self) {
+        if !self.roomy_voters_lag() {
+            return self.window.end_lag();
+        }
+        self.window.tick_lag();
+        if self.window.lag_ticks() == self.options.core.election_timeout_ticks {
+            let full = self.raft.without_space(Growth::Grows);
+            tracing::warn!(
+                ?full,
+                "some voters are low on disk space, so writes are refused until the others have caught up"
+            );
+        }
     }
 
     /// Runs after each message, because the next one may be the heartbeat whose answer gets a learner promoted.

@@ -57,8 +57,12 @@ impl<R> WriteWindow<R> {
         }
     }
 
-    pub(super) const fn tick(&mut self, roomy_voters_lag: bool) {
-        self.lag_ticks = if roomy_voters_lag { self.lag_ticks.saturating_add(1) } else { 0 };
+    pub(super) const fn tick_lag(&mut self) {
+        self.lag_ticks = self.lag_ticks.saturating_add(1);
+    }
+
+    pub(super) const fn end_lag(&mut self) {
+        self.lag_ticks = 0;
     }
 
     pub(super) const fn lag_ticks(&self) -> u32 {
