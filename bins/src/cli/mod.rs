@@ -32,7 +32,7 @@ use crate::version::VERSION;
 
 pub(crate) use bench::BenchArgs;
 use etcd::EtcdArgs;
-pub(crate) use etcd::restored::RestoredMembers;
+pub(crate) use etcd::restored::{RestoredMembers, is_restored};
 pub(crate) use etcd::{JwtOptions, as_for_etcd, refuse_proxies};
 pub(crate) use follow::{CutArgs, CutCommand, FollowArgs, MigrateArgs, SourceArgs, StandbyArgs, SwitchArgs};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};

@@ -26,6 +26,8 @@ pub(crate) async fn migrate(args: &MigrateArgs, as_json: bool) -> Result<ExitCod
     let disk: SharedDisk = Arc::new(RealDisk);
     let (members, _locks): (Vec<_>, Vec<_>) = members(args)?.into_iter().unzip();
     kv::backup::check_data_dir(&disk, &args.data_dir).map_err(failed)?;
+    crate::cli::RestoredMembers::remove_unfinished(&args.data_dir)
+        .map_err(|source| failed(BackupError::Directory { path: args.data_dir.clone(), source }))?;
     let _for_owner = ForOwner::new(&args.data_dir);
     let scratch = scratch(&args.data_dir)?;
     let run = |from: From<'_>| {

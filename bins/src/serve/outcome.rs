@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use kv::server::NodeError;
 use raft::formation::FormationError::{FormedWithout, Removed, Wiped};
 use raft::node::{StartError, StopReason};
-use raft::snapshot::restore_dir;
 use raft::supervisor::{self, PrepareError};
 
+use crate::cli::is_restored;
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
@@ -44,7 +44,7 @@ pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConf
 
 fn cluster_exists(name: &str, own: &str, other: &str, config: &NodeConfig) -> Failure {
     let dir = config.data_dir.display();
-    if restore_dir(&config.data_dir).exists() {
+    if is_restored(&config.data_dir) {
         return Failure::NotDone(format!(
             "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}. A backup starts a new cluster: stop \
              all members, and restore each of them. A single member needs no backup, but an empty --data-dir"

@@ -18,7 +18,7 @@ use crate::config::units;
 use crate::config::{ConfigError, Overrides};
 
 /// Whether `data_dir` has a backup with which no node has started yet.
-fn is_restored(data_dir: &Path) -> bool {
+pub(crate) fn is_restored(data_dir: &Path) -> bool {
     let disk: raft::disk::SharedDisk = std::sync::Arc::new(RealDisk);
     // The start reports a directory that cannot be read.
     snapshot::files(&disk, &restore_dir(data_dir)).is_ok_and(|files| !files.is_empty())
@@ -75,6 +75,9 @@ impl RestoredMembers {
     }
 
     pub(crate) fn load(data_dir: &Path) -> Result<Option<Self>, ConfigError> {
+        if !is_restored(data_dir) {
+            return Ok(None);
+        }
         let path = Self::path(data_dir);
         match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
