@@ -37,7 +37,8 @@ impl Standstill {
         }
     }
 
-    /// The time for a new token. It grows by a millisecond each second, or a new login would get its expired token again.
+    /// The time for a new token. Tokens of one user and time are equal, so a new login would get its expired token again. Therefore each
+    /// second of the standstill adds a millisecond. That also tells [`renew`](Self::renew) which tokens were signed during it.
     pub(super) fn signing_time_ms(&self, cluster_time_ms: u64) -> u64 {
         cluster_time_ms.max(self.cluster_time_ms + self.length_ms / 1_000)
     }
@@ -48,12 +49,17 @@ impl Standstill {
             return true;
         }
         let known_ms = self.ages_from_ms.get(token).copied();
-        let is_older = signed_ms <= self.cluster_time_ms;
-        let from_ms = known_ms.unwrap_or(if is_older { ONSET_MS } else { self.length_ms });
+        let has_room = self.ages_from_ms.len() < TOKENS_MAX;
+        let from_ms = known_ms.unwrap_or(match signed_ms.saturating_sub(self.cluster_time_ms) {
+            0 => ONSET_MS,
+            _ if has_room => self.length_ms,
+            // That is too early if its signer has noticed the standstill later than this member.
+            seconds => seconds.saturating_mul(1_000).min(self.length_ms),
+        });
         if self.length_ms - from_ms > ttl.ms().max(PATIENCE_MS) {
             return false;
         }
-        if known_ms.is_some() || self.ages_from_ms.len() < TOKENS_MAX {
+        if known_ms.is_some() || has_room {
             let from_ms = if matches!(ttl, TokenTtl::Fixed(_)) { from_ms } else { self.length_ms };
             self.ages_from_ms.insert(Bytes::copy_from_slice(token), from_ms);
         }
