@@ -58,7 +58,7 @@ impl Machine {
         let disk: SharedDisk = Arc::new(self.disk().process_crash_image());
         let log = (!self.was_hit(Part::Log))
             .then(|| raft::wal::inspect(&disk, &data_dir(self.node()).join("logs")).ok());
-        let intact = log.flatten().filter(|log| log.fault.is_none());
+        let intact = log.flatten().filter(|log| log.fault.is_none() || !self.was_damaged());
         let segments = intact.into_iter().flat_map(|log| log.segments).filter(|segment| segment.is_live);
         UsableFiles {
             segments: segments.map(|segment| segment.path).collect(),
