@@ -1,6 +1,5 @@
 //! The arguments that the commands share.
 
-use std::error::Error;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -10,8 +9,6 @@ use std::time::Duration;
 use clap::Args;
 use parking_lot::Mutex;
 
-use super::warnings::warn_of_ignored;
-use crate::cli::planted;
 use crate::plan::{Plan, PlanError};
 use crate::scenario::{Fixed, Leases, StoreKind};
 
@@ -41,18 +38,6 @@ impl Run {
             SeedOrPlan::Seed(seed) => Ok(Plan::draw(*seed, self.options.fixed)),
             SeedOrPlan::Plan(path) => Plan::load(path),
         }
-    }
-
-    /// The plan of a run that the user has named. Warns of what it ignores, and refuses the plan of another program.
-    pub(crate) fn checked_plan(&self) -> Result<Plan, Box<dyn Error>> {
-        let plan = self.plan()?;
-        if let SeedOrPlan::Plan(path) = &self.source
-            && !self.options.ignore_mutant
-        {
-            planted::check_program(path, &plan)?;
-        }
-        warn_of_ignored(self, &plan);
-        Ok(plan)
     }
 
     /// The same run, as arguments for another process.

@@ -1,5 +1,6 @@
 //! Names what a run would otherwise ignore in silence. These are no errors, because earlier releases have accepted them.
 
+use std::error::Error;
 use std::path::Path;
 
 use clap::ValueEnum as _;
@@ -14,6 +15,20 @@ use crate::scenario::{Fixed, Leases};
 
 /// The fields that a saved plan leaves out if they are empty or false.
 const OPTIONAL: [&str; 4] = [".races", ".operator", ".harsh", ".extreme"];
+
+impl Run {
+    /// The plan of a run that the user has named. Warns of what it ignores, and refuses the plan of another program.
+    pub(crate) fn checked_plan(&self) -> Result<Plan, Box<dyn Error>> {
+        let plan = self.plan()?;
+        if let SeedOrPlan::Plan(path) = &self.source
+            && !self.options.ignore_mutant
+        {
+            planted::check_program(path, &plan)?;
+        }
+        warn_of_ignored(self, &plan);
+        Ok(plan)
+    }
+}
 
 /// Prints a line for each option, variable and field that has no effect on `run`, whose plan is `plan`.
 pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
