@@ -65,7 +65,9 @@ impl ProbeResponder {
 
     /// Answers from now on that this node, which is in no cluster, has a restored backup.
     pub(crate) fn announce_backup(&self) {
-        self.claim(LogId::ZERO);
+        // The released answer has no field for this. Without a cluster, only the presence of an entry counts.
+        const ANY_ENTRY: LogId = LogId::ZERO;
+        self.claim(ANY_ENTRY);
     }
 
     /// Answers for a member whose start waits for disk space. A recovery must not take it for lost. `None` if the address is in use:

@@ -346,7 +346,7 @@ impl Discovery<'_> {
                 peer.address
             ),
             _ if let Some(peer) = view.sights.iter().find(|it| it.may_have_backup) => format!(
-                "no backup is restored, because the member at {} has one already, which may be newer. Move its files elsewhere, or \
+                "no backup is restored, because the member at {} has one already or has stopped answering. That backup may be newer. Move its files elsewhere, or \
                  restore that backup on all members and remove --restore",
                 peer.address
             ),

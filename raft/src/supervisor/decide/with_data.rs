@@ -66,7 +66,7 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
     if (is_removed(own, view) && is_listed) || has_recovery_kept_all(&successors) {
         return Step::SetAside;
     }
-    let opponents = remaining_opponents(own, view);
+    let opponents = remaining_opponents(own, view, options);
     if let Some(mut conflict) = writes_that_a_recovery_lacks(own, &successors) {
         // The new marker replaces the old one, and must not forget those who are silent now.
         for address in opponents {
@@ -122,11 +122,14 @@ fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -
 
 /// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
 /// each node of that side answers that it is empty, or has joined this member's cluster.
-fn remaining_opponents<'a>(own: &'a MemberState, view: &View) -> Vec<&'a String> {
+///
+/// Without self-healing, an empty node does not count: it may only lack its volume, and the operator must add it anyway.
+fn remaining_opponents<'a>(own: &'a MemberState, view: &View, options: &StartOptions) -> Vec<&'a String> {
     let Some(Halt::Until(other_side)) = own.halt() else { return Vec::new() };
+    let empty_counts = options.heals || mutant!("empty-node-ends-halt");
     let has_given_way = |address: &String| {
         let mut there = view.sights.iter().filter(|peer| peer.address == *address);
-        there.any(|peer| peer.is_empty || peer.cluster == Some(own.cluster))
+        there.any(|peer| (peer.is_empty && empty_counts) || peer.cluster == Some(own.cluster))
     };
     other_side.iter().filter(|address| !has_given_way(address)).collect()
 }

@@ -137,7 +137,7 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
-    /// Without self-healing, the old members meet a recovery that has all of their writes. Then they restart while it is down.
+    /// Without self-healing, the old members meet a recovery, which often has all of their writes. Then they restart while it is down.
     pub(super) async fn restart_fenced(&mut self) -> Result<(), Failure> {
         let order = self.shuffled();
         let recovered = order[0];
@@ -153,11 +153,18 @@ impl<S: Service> Operator<'_, S> {
             self.pass(PATIENCE_NS / 2).await?;
         }
         self.stop_all();
+        let volume = self.pods.swap_volume(recovered, None);
+        if S::HAS_FLAGS && self.random.chance(500) {
+            // Its volume is not mounted.
+            self.pods.start(recovered);
+            self.pass(SECOND).await?;
+        }
         others.iter().for_each(|pod| self.pods.start(*pod));
         self.pass(PATIENCE_NS / 2).await?;
         if others.iter().any(|pod| self.pods.raft(*pod).is_some()) {
             return Err(Failure::new("a fenced member stays stopped", self.describe()));
         }
+        self.pods.swap_volume(recovered, Some(volume));
         self.turn_healing_on();
         self.decide().await
     }

@@ -90,6 +90,7 @@ impl<S: Service> Operator<'_, S> {
         self.start_all();
         self.pass(PATIENCE_NS / 2).await?;
         self.stop_all();
+        self.pods.expect_no_exit();
         order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = true));
         self.pods.swap_volume(recovered, Some(volume));
         self.start_all();
