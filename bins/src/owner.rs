@@ -3,15 +3,18 @@
 //! All new files are private. So after `sudo raftkv snapshot restore`, a member that runs as the directory's owner could read none
 //! of them. The command cannot refuse: in a container, the member may run as root too, on a volume of another user.
 
-use std::fs::{File, Metadata};
+use std::fs::{DirEntry, File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use raft::datadir::LOST_AND_FOUND;
-use rustix::fs::{Dir, Mode, OFlags, openat};
+use raft::datadir::{self, LOST_AND_FOUND};
+use rustix::fs::{Dir, Mode, OFlags, open, openat};
+use rustix::io::Errno;
 use rustix::process::geteuid;
+
+use crate::failure::Failure;
 
 const ROOT: u32 = 0;
 const GROUP_MAY_WRITE: u32 = 0o020;
@@ -31,6 +34,26 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
         existing.display(),
         dir.display()
     ))
+}
+
+/// Fails if this user may not read one of a member's files. A check or a recovery would take that file for damaged.
+pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
+    let names = [datadir::LOGS, datadir::SNAPSHOTS, datadir::STORE, datadir::HISTORY, datadir::HISTORY_COPY];
+    let mut paths = Vec::from(names.map(|name| dir.join(name)));
+    while let Some(path) = paths.pop() {
+        if open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).err()
+            == Some(Errno::ACCESS)
+        {
+            return Err(Failure::NotDone(format!(
+                "{path:?}: permission denied; check the owners of the files in {}",
+                dir.display()
+            )));
+        }
+        let entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
+        let is_own = |entry: &DirEntry| entry.file_name() != LOST_AND_FOUND && !entry.path().is_symlink();
+        paths.extend(entries.filter(is_own).map(|entry| entry.path()));
+    }
+    Ok(())
 }
 
 /// A directory of root that another group may write, as with Kubernetes' `fsGroup`, does not say which user the member has.

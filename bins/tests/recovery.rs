@@ -347,6 +347,12 @@ fn a_directory_without_a_member_is_refused_and_stays_empty() {
 fn force_new_cluster_acts_once_and_only_without_a_majority() {
     let mut cluster = filled();
     cluster.kill(1);
+    let lock = raft::disk::Disk::lock_dir(&raft::disk::RealDisk, &cluster.data_dir(1)).unwrap();
+    start_forced(&mut cluster, 1);
+    assert_eq!(exit_code(&mut cluster, 1), 2);
+    assert!(!cluster.data_dir(1).join("FORCED").exists(), "a directory that is in use has changed");
+    drop(lock);
+
     start_forced(&mut cluster, 1);
     assert_eq!(exit_code(&mut cluster, 1), 2);
     assert!(cluster.log(1).contains("are a majority"), "{}", cluster.log(1));

@@ -56,7 +56,8 @@ pub(crate) fn throttled(show: impl Fn(fmt::Arguments<'_>)) -> impl FnMut(fmt::Ar
 
 pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
     let found = std::fs::metadata(dir);
-    found.map(drop).map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))
+    found.map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))?;
+    crate::owner::expect_readable(dir)
 }
 
 /// The data directory for a recovery, and the directory of its temporary store if that is elsewhere. With small values, a disk that

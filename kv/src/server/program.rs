@@ -184,6 +184,9 @@ impl PreparedRecovery for StoreRecovery {
 }
 
 fn with_advice(error: RecoveryError) -> io::Error {
+    if matches!(error, RecoveryError::InUse { .. }) {
+        return io::Error::new(io::ErrorKind::ResourceBusy, error);
+    }
     if !error.is_lack_of_space() {
         return io::Error::other(error);
     }

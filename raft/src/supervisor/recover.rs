@@ -27,7 +27,8 @@ use crate::{lineage, recovery};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Rebuilds the state of a member, and changes none of its files. It is called on a worker.
+/// Rebuilds the state of a member, and changes none of its files. It is called on a worker. A locked directory is an error of the
+/// kind `ResourceBusy`.
 pub type PrepareRecovery =
     Arc<dyn Fn(recovery::Progress<'_>) -> io::Result<Box<dyn PreparedRecovery>> + Send + Sync>;
 
@@ -169,12 +170,7 @@ impl Recoverer {
         if self.has_log(&identity).await? {
             responder = Some(self.respond(identity.clone(), Bytes::new()).await?);
         }
-        let prepare = Arc::clone(prepare);
-        let mut progress = self.progress();
-        let dir = Arc::clone(&self.dir);
-        let read =
-            move || (prepare(&mut progress), preflight::opponents(&**dir.shared_disk(), dir.location()));
-        let (prepared, opponents) = self.on_worker(read).await?;
+        let (prepared, opponents) = self.read_files(prepare).await?;
 
         // A member that cannot recover takes part too. It may be needed for the majority that makes another one's recovery needless.
         let preflight = match &prepared {
@@ -227,6 +223,25 @@ impl Recoverer {
             responder.close(&*self.clock).await;
         }
         Ok(attempt)
+    }
+
+    /// Returns the recovery or why there is none, and where the other side has answered if the member has halted.
+    async fn read_files(
+        &self,
+        prepare: &PrepareRecovery,
+    ) -> Result<(io::Result<Box<dyn PreparedRecovery>>, Vec<String>), PrepareError> {
+        let prepare = Arc::clone(prepare);
+        let mut progress = self.progress();
+        let dir = Arc::clone(&self.dir);
+        let read =
+            move || (prepare(&mut progress), preflight::opponents(&**dir.shared_disk(), dir.location()));
+        match self.on_worker(read).await? {
+            // The directory is another process's, so this start must not use up the request there.
+            (Err(error), _) if error.kind() == io::ErrorKind::ResourceBusy => {
+                Err(PrepareError::Recovery(error))
+            }
+            found => Ok(found),
+        }
     }
 
     async fn has_log(&self, identity: &Identity) -> Result<bool, StartError> {
