@@ -123,13 +123,15 @@ fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -
 /// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
 /// each node of that side answers that it is empty, or has joined this member's cluster.
 ///
-/// Without self-healing, an empty node does not count: it may only lack its volume, and the operator must add it anyway.
+/// Without self-healing, only the operator ends it. Such a node may just have the wrong volume, or none.
 fn remaining_opponents<'a>(own: &'a MemberState, view: &View, options: &StartOptions) -> Vec<&'a String> {
     let Some(Halt::Until(other_side)) = own.halt() else { return Vec::new() };
-    let empty_counts = options.heals || mutant!("empty-node-ends-halt");
+    if !options.heals && !mutant!("empty-node-ends-halt") {
+        return other_side.iter().collect();
+    }
     let has_given_way = |address: &String| {
         let mut there = view.sights.iter().filter(|peer| peer.address == *address);
-        there.any(|peer| (peer.is_empty && empty_counts) || peer.cluster == Some(own.cluster))
+        there.any(|peer| peer.is_empty || peer.cluster == Some(own.cluster))
     };
     other_side.iter().filter(|address| !has_given_way(address)).collect()
 }
