@@ -101,7 +101,7 @@ impl Log {
     }
 
     /// The running total of bytes at the end of the entry at `index`.
-    fn bytes_to(&self, index: Index) -> u64 {
+    pub(super) fn bytes_to(&self, index: Index) -> u64 {
         let at = self.position(index.min(self.last_index())).and_then(|at| self.bytes_through.get(at));
         at.copied().unwrap_or(self.bytes_before)
     }

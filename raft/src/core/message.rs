@@ -148,6 +148,8 @@ pub enum MessageBody {
     },
     /// The leader says that a member may still need the log after this entry. The receiver keeps it, because it may lead
     /// next. Only the event loop uses this message; the core ignores it.
+    ///
+    /// From a follower to its leader, the number is instead how many bytes of entries its disk has room for.
     KeepLog {
         /// The entry before the first needed one.
         after: Index,

@@ -79,23 +79,32 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if self.has_quorum_space(leader, Growth::Grows))
     }
 
-    /// Whether this node leads, and the voters with ample space are a quorum only with one that lacks more than `bytes_max` of the
-    /// committed entries.
+    /// Whether this node leads, and a quorum answers, has ample space and `counts`.
     #[cfg(feature = "node")]
-    pub(crate) fn quorum_with_space_lags(&self, bytes_max: u64) -> bool {
+    pub(crate) fn has_ample_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        if self.shared.space == Space::Ample && leader.progress.values().all(|it| it.space == Space::Ample) {
-            return false;
-        }
         let has_space = |id| self.answers_lately(leader, id) && self.space_of(leader, id) == Space::Ample;
-        let is_near = |progress: &Progress| {
-            progress.matched >= self.shared.log.released()
-                && self.in_memory(progress.matched, self.commit()).1 <= bytes_max
-        };
-        let keeps_up = |id| id == self.shared.id() || leader.progress.get(&id).is_some_and(is_near);
-        let configuration = self.shared.configurations.current();
-        quorum::agrees(configuration, has_space)
-            && !quorum::agrees(configuration, |id| has_space(id) && keeps_up(id))
+        quorum::agrees(self.shared.configurations.current(), |id| has_space(id) && counts(id))
+    }
+
+    /// On a leader: the last entry that this member has acknowledged.
+    #[cfg(feature = "node")]
+    pub(crate) fn matched_by(&self, id: NodeId) -> Option<super::Index> {
+        let Role::Leader(leader) = &self.role else { return None };
+        Some(leader.progress.get(&id)?.matched)
+    }
+
+    /// The last entry that has left memory, and the log's running total of bytes at its end.
+    #[cfg(feature = "node")]
+    pub(crate) fn released_total(&self) -> (super::Index, u64) {
+        let released = self.shared.log.released();
+        (released, self.shared.log.bytes_to(released))
+    }
+
+    /// The last entry that is durable here.
+    #[cfg(feature = "node")]
+    pub(crate) fn durable_index(&self) -> super::Index {
+        self.shared.log.durable()
     }
 
     /// Whether a quorum has enough space for such a command.

@@ -141,6 +141,8 @@ impl<S: StateMachine> EventLoop<S> {
             Ordering::Equal => {}
         }
         self.raft.report_space(space);
+        self.room_reporter.measured();
+        self.report_room();
         self.storage.make_space(space, before);
     }
 

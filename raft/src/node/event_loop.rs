@@ -22,10 +22,12 @@ use crate::why::Journal;
 use super::conflicts::Conflicts;
 use super::disk_health::{DiskMonitor, SharedDiskHealth};
 use super::divergence::Divergence;
+use super::follower_room::{FollowerRooms, Reporter};
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::intact_states::IntactStates;
 use super::lag::{LagMonitor, NoSpaceFor};
 use super::learner_space::LearnerSpace;
+use super::log_sizes::LogSizes;
 use super::options::NodeOptions;
 use super::peers::Peers;
 use super::pending::changes::Membership;
@@ -78,6 +80,9 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) disk: DiskMonitor,
     pub(super) lag: LagMonitor,
     pub(super) learner_space: LearnerSpace,
+    pub(super) rooms: FollowerRooms,
+    pub(super) room_reporter: Reporter,
+    pub(super) log_sizes: LogSizes,
     pub(super) voter_space: VoterSpace,
     clock: SharedClock,
 }
@@ -107,6 +112,9 @@ impl<S: StateMachine> EventLoop<S> {
         Self {
             conflicts,
             learner_space: LearnerSpace::new(options.core.id),
+            rooms: FollowerRooms::default(),
+            room_reporter: Reporter::default(),
+            log_sizes: LogSizes::default(),
             voter_space: VoterSpace::new(),
             raft,
             storage,
@@ -247,7 +255,7 @@ impl<S: StateMachine> EventLoop<S> {
         let oldest_write = self.unfinished.front().map(|ready| ready.number);
         self.recorder.tick(&self.raft, oldest_write);
         self.update_unmeasured();
-        self.tick_lag_of_roomy_voters();
+        self.tick_room();
         self.disk.tick(&self.raft, oldest_write);
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
@@ -384,9 +392,7 @@ impl<S: StateMachine> EventLoop<S> {
                 self.on_snapshot_wanted(from, at_least);
             }
             Incoming::Message(Message { from, term, body: MessageBody::KeepLog { after }, .. }) => {
-                if term == self.raft.hard_state().term && self.raft.leader() == Some(from) {
-                    self.storage.keep_log(after);
-                }
+                self.on_keep_log(from, term, after);
             }
             Incoming::Message(message) => self.on_message(message),
             // It may have been under way when the outlines were compared.

@@ -1,10 +1,14 @@
 //! Takes in messages and proposals, as far as the disks have space for their entries.
 
 use super::event_loop::EventLoop;
+use super::follower_room::Room;
 use super::storage::space::Window;
 use super::write_window::Proposal;
-use crate::core::{Entry, Growth, Message, MessageBody, Reason, RoleName};
+use crate::core::{Entry, Growth, Index, MachineState, Message, MessageBody, NodeId, Reason, RoleName, Term};
 use crate::state_machine::StateMachine;
+
+/// For how many election timeouts writes wait until the followers have room.
+const ROOM_PATIENCE_TIMEOUTS: u32 = 4;
 
 impl<S: StateMachine> EventLoop<S> {
     /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
@@ -13,13 +17,16 @@ impl<S: StateMachine> EventLoop<S> {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body {
             self.voter_space.leader_committed(message.term, *commit);
             if !entries.is_empty() {
-                let unapplied_bytes = self.voter_space.bytes_between(
+                let unapplied_bytes = self.log_sizes.bytes_between(
                     &self.raft,
                     self.storage.applied().index,
                     self.raft.commit(),
                 );
                 if self.storage.log_outruns_applying(unapplied_bytes) {
                     return self.lag.dropped_append(*commit);
+                }
+                if entries[0].index <= *commit {
+                    entries.truncate(self.count_for_catch_up(entries));
                 }
                 entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
                 if entries.is_empty() {
@@ -32,6 +39,65 @@ impl<S: StateMachine> EventLoop<S> {
         }
         self.step(message);
         self.update_unmeasured();
+        self.report_room();
+    }
+
+    /// The size of the entries up to `through` that the newest measurement of the free space has not counted.
+    fn unmeasured_bytes(&self, through: Index) -> u64 {
+        self.log_sizes.bytes_between(&self.raft, self.voter_space.measured_through(), through)
+    }
+
+    /// No leader's window protects a follower that catches up. So it keeps its unmeasured entries within its own window. While it
+    /// cannot apply them, waiting would not help, and the quorum may need its log.
+    fn count_for_catch_up(&self, entries: &[Entry]) -> usize {
+        if self.raft.machine() != MachineState::Current
+            || !self.storage.can_apply()
+            || crate::mutant!("catch-up-outruns-measuring")
+        {
+            return entries.len();
+        }
+        let mut bytes = self.unmeasured_bytes(self.raft.commit());
+        let fits = |entry: &&Entry| {
+            let has_room = bytes <= self.storage.window_bytes();
+            if entry.index > self.raft.commit() {
+                bytes = bytes.saturating_add(entry.size_bytes());
+            }
+            has_room
+        };
+        entries.iter().take_while(fits).count()
+    }
+
+    pub(super) fn on_keep_log(&mut self, from: NodeId, term: Term, after: Index) {
+        if term != self.raft.hard_state().term {
+            return;
+        }
+        if self.raft.leader() == Some(from) {
+            self.storage.keep_log(after);
+        } else {
+            self.rooms.reported(
+                &self.raft,
+                from,
+                Room::from_keep_log(after),
+                self.options.core.election_timeout_ticks,
+            );
+        }
+    }
+
+    /// Tells the leader how many bytes of entries fit after the durable log, if that is due.
+    pub(super) fn report_room(&mut self) {
+        let window_bytes = self.storage.window_bytes();
+        let Some(leader) = self.raft.leader() else { return };
+        if leader == self.options.core.id
+            || !self.room_reporter.take_due(
+                self.raft.hard_state().term,
+                window_bytes,
+                self.options.core.election_timeout_ticks,
+            )
+        {
+            return;
+        }
+        let unmeasured_bytes = self.unmeasured_bytes(self.raft.durable_index());
+        self.tell(leader, Room { bytes: window_bytes.saturating_sub(unmeasured_bytes) }.to_message());
     }
 
     /// Passes the proposals that fit into the write window to the core.
@@ -40,28 +106,18 @@ impl<S: StateMachine> EventLoop<S> {
             // The size of those entries is not known. That of the whole log in memory bounds it.
             self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
         }
-        let lags = self.roomy_voters_lag();
-        if !lags {
-            self.window.end_lag();
-        }
-        // Writes wait for a short lag. In a long one they are refused, or deletes would wait behind them.
-        let has_lagged_long = lags && self.window.lag_ticks() > self.options.core.election_timeout_ticks;
-        let window = if has_lagged_long || !self.raft.has_space_to_grow() {
-            // Each write is refused below, so the window need not hold any back.
-            Window::Unlimited
-        } else if lags {
-            Window::Paused
-        } else {
-            self.storage.window()
-        };
-        while let Some(proposal) = self.window.next(window) {
+        while self.window.waiting() > 0 {
+            let window = self.update_window();
+            let Some(proposal) = self.window.next(window) else { break };
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
             let Proposal { command, growth, waiter } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
-            } else if has_lagged_long && growth == Growth::Grows {
-                Err(Reason::NoSpace { growth, full: self.raft.without_space(growth) })
+            } else if growth == Growth::Grows
+                && let Some(reason) = self.refusal_for_lack_of_room()
+            {
+                Err(reason)
             } else if is_too_large {
                 Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
             } else {
@@ -82,24 +138,52 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
-    /// Whether the voters with ample space are behind by more than the smallest write window, or than the log in memory.
-    /// Their reports do not count what they have yet to store. If the leader relied on those, it would fill the other disks until no delete fits.
-    fn roomy_voters_lag(&self) -> bool {
-        self.raft.quorum_with_space_lags(self.options.space.window_bytes_min())
-            && !crate::mutant!("slow-follower-ample")
+    /// Notes whether the followers have room again, and returns the window for the next proposal.
+    fn update_window(&mut self) -> Window {
+        let is_exhausted = self.rooms.is_exhausted(&self.raft, &self.log_sizes);
+        if !is_exhausted {
+            self.rooms.exhausted_ticks = 0;
+        }
+        if !self.raft.has_space_to_grow() || self.refusal_for_lack_of_room().is_some() {
+            // Each write is refused, so the window need not hold any back.
+            Window::Unlimited
+        } else if is_exhausted {
+            Window::Paused
+        } else {
+            self.storage.window()
+        }
     }
 
-    pub(super) fn tick_lag_of_roomy_voters(&mut self) {
-        if !self.roomy_voters_lag() {
-            return self.window.end_lag();
+    /// Writes wait for the followers' room only for a while, because deletes wait behind them.
+    fn refusal_for_lack_of_room(&self) -> Option<Reason> {
+        if self.rooms.exhausted_ticks <= self.room_patience_ticks() {
+            return None;
         }
-        self.window.tick_lag();
-        if self.window.lag_ticks() == self.options.core.election_timeout_ticks {
-            let full = self.raft.without_space(Growth::Grows);
+        let full = self.raft.without_space(Growth::Grows);
+        Some(if full.is_empty() {
+            Reason::Overloaded
+        } else {
+            Reason::NoSpace { growth: Growth::Grows, full }
+        })
+    }
+
+    const fn room_patience_ticks(&self) -> u32 {
+        self.options.core.election_timeout_ticks.saturating_mul(ROOM_PATIENCE_TIMEOUTS)
+    }
+
+    pub(super) fn tick_room(&mut self) {
+        self.room_reporter.tick();
+        self.log_sizes.tick(&self.raft);
+        self.rooms.tick(&self.raft, &self.log_sizes);
+        if self.rooms.exhausted_ticks == self.room_patience_ticks() {
             tracing::warn!(
-                ?full,
-                "some voters are low on disk space, so writes are refused until the others have caught up"
+                "writes are refused until the followers have caught up, because more entries might not fit on their disks"
             );
+        }
+        // The leader may be waiting for this follower's next measurement.
+        let applied_bytes = self.unmeasured_bytes(self.storage.applied().index);
+        if self.raft.role() != RoleName::Leader && applied_bytes > self.storage.window_bytes() / 2 {
+            self.storage.measure_soon();
         }
     }
 

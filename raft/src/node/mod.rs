@@ -13,6 +13,8 @@
 //! | `lag.rs` | notices that the state has fallen behind the cluster |
 //! | `intake.rs` | takes a leader's entries as far as the disk has space |
 //! | `learner_space.rs` | tells whether a learner has measured its disk since it got its state |
+//! | `follower_room.rs` | bounds a leader's writes by the free space of its followers |
+//! | `log_sizes.rs` | estimates the size of entries that have left memory |
 //! | `voter_space.rs` | tells whether a voter's backlog might fill its disk |
 //! | `peers.rs` | decides which members the transport reaches |
 //! | `states.rs`, `divergence.rs` | compare the members' states |
@@ -36,12 +38,14 @@ mod divergence;
 mod effects;
 mod event_loop;
 mod events;
+mod follower_room;
 pub(crate) mod handle;
 mod holds;
 mod intact_states;
 mod intake;
 mod lag;
 mod learner_space;
+mod log_sizes;
 mod options;
 mod peers;
 mod pending;

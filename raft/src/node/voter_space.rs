@@ -42,23 +42,23 @@ impl VoterSpace {
         self.measured = through;
     }
 
+    pub(super) const fn measured_through(&self) -> Index {
+        self.measured
+    }
+
     /// Returns whether the voter is unmeasured. By its last measurement, entries of `fitting_bytes` fit.
     pub(super) fn update(&mut self, raft: &Raft, applied: Index, fitting_bytes: u64) -> bool {
         let commit = match self.leader_commit {
             (term, commit) if term == raft.hard_state().term => commit.max(raft.commit()),
             _ => raft.commit(),
         };
-        if self.bytes_between(raft, applied, commit) > fitting_bytes && !crate::mutant!("backlog-is-spare") {
+        let (known_entries, known_bytes) = raft.in_memory(applied, commit);
+        let other_entries = commit.0.saturating_sub(applied.0 + known_entries);
+        let backlog_bytes = known_bytes.saturating_add(other_entries.saturating_mul(self.entry_bytes));
+        if backlog_bytes > fitting_bytes && !crate::mutant!("backlog-is-spare") {
             self.needed = commit;
         }
         self.measured < self.needed
-    }
-
-    /// An estimate of the size of the entries after `applied`, up to and including `commit`.
-    pub(super) fn bytes_between(&self, raft: &Raft, applied: Index, commit: Index) -> u64 {
-        let (known_entries, known_bytes) = raft.in_memory(applied, commit);
-        let other_entries = commit.0.saturating_sub(applied.0 + known_entries);
-        known_bytes.saturating_add(other_entries.saturating_mul(self.entry_bytes))
     }
 
     /// Whether a measurement would now end the wait.

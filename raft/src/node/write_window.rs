@@ -2,7 +2,7 @@
 //!
 //! The core refuses writes only after a measurement has found space low, and a measurement knows what a command needs only after it
 //! is applied. Until then the command is *unmeasured*. The *window* bounds the size of such commands by the free space. Further
-//! proposals wait, in their order. The window of a roomy disk is larger than the log in memory, so nothing waits there.
+//! proposals wait, in their order. The window of a roomy disk is larger than the log in memory, so there they wait only for `follower_room`.
 //! A command that is larger than the whole window is refused.
 
 use std::collections::VecDeque;
@@ -42,31 +42,11 @@ pub(super) struct WriteWindow<R> {
     unmeasured_bytes: u64,
     waiting: VecDeque<Proposal<R>>,
     waiting_bytes: u64,
-    /// For how long the voters with ample space have lagged.
-    lag_ticks: u32,
 }
 
 impl<R> WriteWindow<R> {
     pub(super) const fn new() -> Self {
-        Self {
-            unmeasured: VecDeque::new(),
-            unmeasured_bytes: 0,
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
-            lag_ticks: 0,
-        }
-    }
-
-    pub(super) const fn tick_lag(&mut self) {
-        self.lag_ticks = self.lag_ticks.saturating_add(1);
-    }
-
-    pub(super) const fn end_lag(&mut self) {
-        self.lag_ticks = 0;
-    }
-
-    pub(super) const fn lag_ticks(&self) -> u32 {
-        self.lag_ticks
+        Self { unmeasured: VecDeque::new(), unmeasured_bytes: 0, waiting: VecDeque::new(), waiting_bytes: 0 }
     }
 
     /// Adds a proposal to the queue, or refuses it if more than `bytes_max` are waiting.

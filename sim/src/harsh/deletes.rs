@@ -166,6 +166,9 @@ impl HarshSteps<'_> {
                 (filling.key_bytes, filling.value_bytes) = LARGE_SHAPE;
             }
         } else if has_slow_follower {
+            if filling.lease.is_none() && random.chance(400) {
+                filling.batches = BURST_BATCHES;
+            }
             neighbour = Neighbour::Nothing;
         } else if filling.lease.is_none() && matches!(neighbour, Neighbour::Nothing) && random.chance(700) {
             filling.deleted = EIGHTH_PREFIX;

@@ -30,6 +30,16 @@ impl<S: StateMachine> Storage<S> {
         self.space.window()
     }
 
+    /// The size of the write window, also while that is paused. Unlimited without a measurement.
+    pub(crate) fn window_bytes(&self) -> u64 {
+        if self.free_bytes().is_some() { self.space.window_bytes() } else { u64::MAX }
+    }
+
+    /// Whether applying waits for neither space nor a repair.
+    pub(crate) fn can_apply(&self) -> bool {
+        !self.applying_lacks_space() && self.blocked.is_none()
+    }
+
     pub(crate) fn fitting_entry_bytes(&self) -> u64 {
         self.space.fitting_entry_bytes()
     }
@@ -127,9 +137,8 @@ impl<S: StateMachine> Storage<S> {
     /// If applying waits for space or a repair, the log goes on: the quorum may need it for the delete that ends the wait.
     pub(crate) fn log_outruns_applying(&self, unapplied_bytes: u64) -> bool {
         !self.held_back.is_empty()
-            && !self.applying_lacks_space()
-            && self.blocked.is_none()
-            && unapplied_bytes > self.space.window_bytes()
+            && self.can_apply()
+            && unapplied_bytes > self.window_bytes()
             && !crate::mutant!("log-outruns-applying")
     }
 

@@ -84,12 +84,6 @@ impl SpaceOptions {
         Ok(())
     }
 
-    /// The write window of a member that stays low on space, and still takes writes because a quorum is not. Its room is half the low
-    /// limit, which by default is the distance between the two limits.
-    pub(crate) const fn window_bytes_min(&self) -> u64 {
-        self.low_bytes / 2 / DISK_BYTES_PER_BYTE
-    }
-
     /// The meaning of this many free bytes.
     pub(crate) fn space(&self, free_bytes: u64) -> Space {
         if free_bytes < self.critical_bytes {
@@ -218,7 +212,7 @@ pub(crate) enum Window {
     /// So many bytes of them may be unmeasured.
     Bytes(u64),
     /// None. The leader has not measured its disk yet, or it has just become low on space. Then the followers probably are low too,
-    /// but they apply and measure later.
+    /// but they apply and measure later. Or the followers have no room left (`follower_room.rs`).
     Paused,
 }
 
@@ -347,7 +341,10 @@ impl SpaceWatch {
 
     pub(super) fn window_bytes(&self) -> u64 {
         let unreserved_bytes = self.spare_bytes().saturating_sub(self.cleanup_bytes);
-        (unreserved_bytes / DISK_BYTES_PER_BYTE).max(self.options.window_bytes_min())
+        // A member that stays low on space still takes writes if a quorum is not. It goes on with half the low limit,
+        // which by default is the distance between the two limits.
+        let room_bytes = unreserved_bytes.max(self.options.low_bytes / 2);
+        room_bytes / DISK_BYTES_PER_BYTE
     }
 
     /// Entries of this total size use at most the room above the low limit. Unlimited if there is no room to lose.
