@@ -49,6 +49,9 @@ use super::engine::AfterFlush;
 use super::{RowChange, Store, StoreError, Visit, power_safe};
 
 const SEGMENT_BYTES: usize = 512 * 1024;
+
+/// sled panics with a smaller cache, which would look like damage.
+const CACHE_BYTES_MIN: u64 = 256;
 /// How much of a store's file is freed at a time.
 const FREED_BYTES_MAX: u64 = 8 << 20;
 /// How often to try to lock a store. One that this process has just closed stays locked until sled's threads end.
@@ -185,7 +188,7 @@ impl SledOptions {
 fn open_db(dir: &Path, options: &SledOptions) -> sled::Result<sled::Db> {
     let config = sled::Config::new()
         .path(dir)
-        .cache_capacity(options.cache_bytes / 2)
+        .cache_capacity((options.cache_bytes / 2).max(CACHE_BYTES_MIN))
         .segment_size(options.segment_bytes)
         .flush_every_ms(None);
     let mut attempts = 0;
@@ -421,6 +424,15 @@ mod tests {
     use super::*;
 
     const ROUNDS: u32 = 100;
+
+    #[test]
+    fn a_store_works_without_a_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let db =
+            open_db(dir.path(), &SledOptions { cache_bytes: 0, ..SledOptions::new(dir.path()) }).unwrap();
+        db.insert("key", "value").unwrap();
+        assert_eq!(db.get("key").unwrap().unwrap(), "value");
+    }
 
     #[test]
     fn damaged_settings_count_as_a_damaged_store_but_different_ones_do_not() {
