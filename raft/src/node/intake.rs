@@ -50,21 +50,11 @@ impl<S: StateMachine> EventLoop<S> {
     /// No leader's window protects a follower that catches up. So it keeps its unmeasured entries within its own window. While it
     /// cannot apply them, waiting would not help, and the quorum may need its log.
     fn count_for_catch_up(&self, entries: &[Entry]) -> usize {
-        if self.raft.machine() != MachineState::Current
-            || !self.storage.can_apply()
-            || crate::mutant!("catch-up-outruns-measuring")
-        {
+        if self.raft.machine() != MachineState::Current || !self.storage.can_apply() {
             return entries.len();
         }
-        let mut bytes = self.unmeasured_bytes(self.raft.commit());
-        let fits = |entry: &&Entry| {
-            let has_room = bytes <= self.storage.window_bytes();
-            if entry.index > self.raft.commit() {
-                bytes = bytes.saturating_add(entry.size_bytes());
-            }
-            has_room
-        };
-        entries.iter().take_while(fits).count()
+        let commit = self.raft.commit();
+        count_within(entries, commit, self.unmeasured_bytes(commit), self.storage.window_bytes())
     }
 
     pub(super) fn on_keep_log(&mut self, from: NodeId, term: Term, after: Index) {
@@ -218,5 +208,35 @@ impl<S: StateMachine> EventLoop<S> {
             self.storage.measure_soon();
         }
         is_unmeasured
+    }
+}
+
+/// How many entries begin within the window. Those up to `commit` are repeated ones, which `unmeasured_bytes` already has.
+fn count_within(entries: &[Entry], commit: Index, mut unmeasured_bytes: u64, window_bytes: u64) -> usize {
+    let fits = |entry: &&Entry| {
+        let has_room = unmeasured_bytes <= window_bytes;
+        if entry.index > commit {
+            unmeasured_bytes = unmeasured_bytes.saturating_add(entry.size_bytes());
+        }
+        has_room || crate::mutant!("catch-up-outruns-measuring")
+    };
+    entries.iter().take_while(fits).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::Payload;
+
+    #[test]
+    fn a_catch_up_keeps_its_unmeasured_entries_within_the_window() {
+        let entries = [1, 2, 3, 4].map(|index| Entry {
+            term: Term(1),
+            index: Index(index),
+            payload: Payload::Command(vec![0; 1_000].into()),
+        });
+        let counts = [0, 1_000, 2_000]
+            .map(|unmeasured_bytes| count_within(&entries, Index(1), unmeasured_bytes, 1_500));
+        assert_eq!(counts, [3, 2, 0]);
     }
 }
