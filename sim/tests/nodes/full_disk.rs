@@ -12,7 +12,7 @@ use raftkv_sim::disk::SimDisk;
 
 use crate::nodes::harness::{
     End, assert_holds, options, pause, propose, read_back, run_node, run_node_with, with_node,
-    with_node_and_cleanup,
+    with_node_and_cleanup, without_applying,
 };
 use crate::nodes::list::item;
 
@@ -64,6 +64,29 @@ fn only_growing_writes_are_refused_while_disk_space_is_low() {
         propose(node, 4, Growth::Grows).await.unwrap();
     });
     assert_eq!(read_back(&disk, "refused and taken"), [0, 2, 4]);
+}
+
+#[test]
+fn entries_that_wait_to_be_applied_count_as_used_space() {
+    let disk = SimDisk::new(1);
+    with_node(&disk, options(), async |node| {
+        propose(node, 0, Growth::Grows).await.unwrap();
+        let reported_bytes = without_applying(async {
+            let commit = async || node.status().await.unwrap().core.commit;
+            for number in 1..=100 {
+                let before = commit().await;
+                let _answer = node.propose_start(item(number), Growth::Frees).unwrap();
+                while commit().await == before {
+                    pause(Duration::from_millis(1)).await;
+                }
+            }
+            disk.set_free(Some(2_000 * KIB));
+            until(node, Space::Ample, 2_000 * KIB).await;
+            node.status().await.unwrap().free_bytes.unwrap()
+        })
+        .await;
+        assert!(reported_bytes < 1_992 * KIB, "{reported_bytes}");
+    });
 }
 
 /// A cleanup that only reports what it needs.

@@ -1,5 +1,6 @@
 //! One node on one disk.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -29,9 +30,32 @@ impl Worker for InlineWorker {
     }
 }
 
+thread_local! {
+    /// The jobs that wait while [`without_applying`] runs.
+    static HELD: RefCell<Option<Vec<Job>>> = const { RefCell::new(None) };
+}
+
+struct ApplyWorker;
+
+impl Worker for ApplyWorker {
+    fn submit(&self, job: Job) {
+        let Some(mut held) = HELD.take() else { return job() };
+        held.push(job);
+        HELD.set(Some(held));
+    }
+}
+
+/// The node applies no entry until `what` has ended.
+pub async fn without_applying<T>(what: impl Future<Output = T>) -> T {
+    HELD.set(Some(Vec::new()));
+    let result = what.await;
+    HELD.take().into_iter().flatten().for_each(|job| job());
+    result
+}
+
 impl Blocking for Inline {
-    fn worker(&self, _: &'static str) -> Arc<dyn Worker> {
-        Arc::new(InlineWorker)
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        if name == "apply" { Arc::new(ApplyWorker) } else { Arc::new(InlineWorker) }
     }
 }
 

@@ -249,3 +249,10 @@ fn a_start_finishes_a_discard() {
     KvStateMachine::open(Arc::new(RealDisk), options.clone()).unwrap();
     assert_eq!(value_files(), 0);
 }
+
+#[test]
+fn the_reserve_has_room_for_the_links_of_a_snapshot() {
+    let needs = SpaceCounts { value_files: 100, ..SpaceCounts::default() }.needs();
+    assert_eq!(needs.link_bytes, 100 * LINK_BYTES);
+    assert!(needs.cleanup_bytes >= needs.link_bytes);
+}

@@ -17,7 +17,9 @@ const OF_LEASES: [&str; 4] = ["lease-ack-time", "lease-drift", "lease-length", "
 
 /// A bug, a second bug that is planted together with it, and whether some run should fail. A bug in the
 /// simulator shows only when it hides another bug.
-const PAIRED: [(&str, &str, bool); 5] = [
+const PAIRED: [(&str, &str, bool); 6] = [
+    // Otherwise a learner measures its disk while it catches up.
+    ("learner-unmeasured", "catch-up-outruns-measuring", true),
     // A snapshot fails again and again only if its size is underestimated.
     ("discard-awaits-snapshot", "links-unreserved", true),
     // There are two checkers. If one misses a violation, the other one reports it.
