@@ -73,8 +73,6 @@ fn routes<D: Recoverable>(survivors: &[Survivor<D>]) -> Vec<Route> {
             if crate::mutant!("recover-longest") { LogId { term: safe.term, ..*last } } else { *last },
             Reverse((*holes, *is_mended, log.unwrap_or(*owner))),
             base.source != Source::Store,
-            // The files of another survivor's base must be copied, which may not fit.
-            log.unwrap_or(*owner) == *owner,
             base.last,
             log.is_some(),
         )
