@@ -21,7 +21,8 @@ const BYTES_MAX: u64 = 64 << 10;
 /// Why a member stays stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaltMarker {
-    /// Where the other side has answered. The halt ends when all of these nodes have given up their data. Without any, it does not end.
+    /// Where the other side has answered. With self-healing, the halt ends when all of these nodes have given up their data.
+    /// Without any, it does not end.
     pub addresses: Vec<String>,
     /// The conflict, in one line.
     pub reason: String,

@@ -11,7 +11,7 @@
 //! | `write_window.rs` | holds back proposals that could fill the disk before it is measured again |
 //! | `discarding.rs`, `intact_states.rs` | let a member with a full disk discard its state, if the voters confirm theirs |
 //! | `lag.rs` | notices that the state has fallen behind the cluster |
-//! | `intake.rs` | takes a leader's entries as far as the disk has space |
+//! | `intake.rs` | takes in entries and proposals as far as the disks have room, and reports that room |
 //! | `learner_space.rs` | tells whether a learner has measured its disk since it got its state |
 //! | `follower_room.rs` | bounds a leader's writes by the free space of its followers |
 //! | `log_sizes.rs` | estimates the size of entries that have left memory |

@@ -106,7 +106,7 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// The committed entries that wait for the state machine. They take about as much again once they are applied, so writes must leave
-    /// that free. The leader's window does not protect a follower that is slow to apply.
+    /// that free. The leader waits for a slow follower only if the quorum needs it (`follower_room.rs`).
     fn held_back_bytes(&self) -> u64 {
         if crate::mutant!("held-back-unreserved") {
             return 0;

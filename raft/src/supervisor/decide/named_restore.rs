@@ -35,6 +35,8 @@ pub enum Founders {
 }
 
 impl NamedRestore {
+    /// Who bootstraps the cluster.
+    ///
     /// A flag that lacks a named member is out of date, and self-healing would remove that member. A file can be corrected.
     #[must_use]
     pub fn founders(&self) -> Founders {
