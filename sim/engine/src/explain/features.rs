@@ -33,7 +33,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 9] = [
+const NOTES: [(&str, &[&str]); 13] = [
     (
         "lease",
         &[
@@ -54,6 +54,13 @@ const NOTES: [(&str, &[&str]); 9] = [
             "began a snapshot",
         ],
     ),
+    (
+        "space",
+        &["compacted the history", "removed compacted history", "replaced value files", "wrote a checkpoint"],
+    ),
+    ("compact", &["compacted the history"]),
+    ("completeness", &["uses the configuration"]),
+    ("elected", &["committed "]),
     ("damaged", &["damaged on the disk", "unreadable"]),
     ("moved", &[", and moves "]),
     ("leadership", &["leadership transfer", "transfer the leadership"]),
