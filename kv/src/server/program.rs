@@ -10,7 +10,7 @@ use raft::core::{Change, Index, Member};
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError, StopReason};
 use raft::supervisor::decide::Naming;
 use raft::supervisor::{
-    self, ChangeError, Failure, HealingError, Intent, Leader, MemberDir, Members, Preflight, PrepareRecovery,
+    self, Failure, HealingError, Intent, Leader, MemberDir, Members, Preflight, PrepareRecovery,
     PreparedRecovery, Program, StartFailure, StopCause, VoterTarget,
 };
 
@@ -229,12 +229,9 @@ impl Leader for Service {
         self.local.node().is_some_and(|node| node.reader.cluster_version() >= ClusterVersion::V3)
     }
 
-    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), ChangeError>> {
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            self.change_unless_unsafe(changes, expected.0)
-                .await
-                .map(drop)
-                .map_err(|error| ChangeError::Failed(error.into()))
+            self.change_unless_unsafe(changes, expected.0).await.map(drop).map_err(|error| error.to_string())
         })
     }
 }

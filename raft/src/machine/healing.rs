@@ -13,7 +13,7 @@ use crate::address::overlap;
 use crate::clock::BoxFuture;
 use crate::core::{Change, Configuration, Index, Member, NodeId};
 use crate::supervisor::decide::{Bootstrap, List, Naming};
-use crate::supervisor::{ChangeError, Leader, ListError, ReadMemberList};
+use crate::supervisor::{Leader, ListError, ReadMemberList};
 
 /// Begins the context of a member that has a name. A program may have put other bytes there.
 const NAME_PREFIX: &[u8] = b"name=";
@@ -188,18 +188,14 @@ impl Leader for Calls {
         })
     }
 
-    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), ChangeError>> {
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             // Healing keeps every voter that answers. So if a majority answers now, one does afterwards.
-            self.catch_up().await.map_err(|reason| ChangeError::Failed(reason.into()))?;
+            self.catch_up().await.map_err(|reason| reason.to_string())?;
             if self.raft.membership().borrow().index != expected {
-                return Err(ChangeError::Outdated);
+                return Err("the members have changed meanwhile".to_owned());
             }
-            self.raft
-                .change_membership(changes)
-                .await
-                .map(drop)
-                .map_err(|error| ChangeError::Failed(error.into()))
+            self.raft.change_membership(changes).await.map(drop).map_err(|error| error.to_string())
         })
     }
 }

@@ -73,7 +73,7 @@ pub use growth::{VoterTarget, role_obstacle};
 pub use intent::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 pub use preflight::{Preflight, opponents};
 pub use program::{Program, StopCause};
-pub use reconcile::{ChangeError, Leader, next_id};
+pub use reconcile::{Leader, next_id};
 pub use recover::{PrepareRecovery, PreparedRecovery, Recoverer};
 pub use run::run;
 use space_wait::when_space_allows;

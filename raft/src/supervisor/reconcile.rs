@@ -35,18 +35,7 @@ pub trait Leader: Sync {
     }
 
     /// Makes changes that were planned for the configuration at `expected`. The error is one line for the log.
-    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), ChangeError>>;
-}
-
-/// Why the leader has not changed the members. It tries again later.
-#[derive(Debug, thiserror::Error)]
-pub enum ChangeError {
-    /// The configuration is not the expected one.
-    #[error("the members have changed meanwhile")]
-    Outdated,
-    /// The program or the cluster has refused, or the outcome is unknown.
-    #[error(transparent)]
-    Failed(Box<dyn std::error::Error + Send + Sync>),
+    fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>>;
 }
 
 /// An id above all that were ever used.
