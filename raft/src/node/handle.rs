@@ -67,7 +67,7 @@ pub(crate) type ProposalWaiter<R> = oneshot::Sender<Result<R, RequestError>>;
 pub(crate) type ReadWaiter = oneshot::Sender<Result<Index, Reason>>;
 
 pub(crate) enum Request<R> {
-    Propose { command: Bytes, growth: Growth, waiter: ProposalWaiter<R> },
+    Propose { command: Bytes, growth: Growth, expansion_bytes: u64, waiter: ProposalWaiter<R> },
     Read { waiter: ReadWaiter },
     Status { waiter: oneshot::Sender<NodeStatus> },
     Change { changes: Vec<Change>, waiter: ChangeWaiter },
@@ -113,6 +113,26 @@ pub struct RaftHandle<R> {
 #[must_use]
 pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
     &node.context.spare_space
+}
+
+/// [`RaftHandle::propose_start`] for a command that takes `expansion_bytes` more disk space than its length suggests. It is refused
+/// unless enough followers have room for that.
+///
+/// # Errors
+/// The command was refused, so it was not done.
+pub fn propose_expanding<R: Send + 'static>(
+    node: &RaftHandle<R>,
+    command: Bytes,
+    growth: Growth,
+    expansion_bytes: u64,
+) -> Result<oneshot::Receiver<Result<R, RequestError>>, Reason> {
+    let bytes = command.len() as u64;
+    if bytes > node.command_bytes_max {
+        return Err(Reason::TooLarge { bytes, limit: node.command_bytes_max });
+    }
+    let (waiter, answer) = oneshot::channel();
+    node.request(Request::Propose { command, growth, expansion_bytes, waiter })?;
+    Ok(answer)
 }
 
 /// The state of a node's disk at its last tick.
@@ -203,13 +223,7 @@ impl<R: Send + 'static> RaftHandle<R> {
         command: Bytes,
         growth: Growth,
     ) -> Result<oneshot::Receiver<Result<R, RequestError>>, Reason> {
-        let bytes = command.len() as u64;
-        if bytes > self.command_bytes_max {
-            return Err(Reason::TooLarge { bytes, limit: self.command_bytes_max });
-        }
-        let (waiter, answer) = oneshot::channel();
-        self.request(Request::Propose { command, growth, waiter })?;
-        Ok(answer)
+        propose_expanding(self, command, growth, 0)
     }
 
     /// Waits until this node has applied everything that was committed before the call. After that, reading the state

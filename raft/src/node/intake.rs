@@ -86,8 +86,12 @@ impl<S: StateMachine> EventLoop<S> {
         {
             return;
         }
-        let unmeasured_bytes = self.unmeasured_bytes(self.raft.durable_index());
-        self.tell(leader, Room { bytes: window_bytes.saturating_sub(unmeasured_bytes) }.to_message());
+        let durable = self.raft.durable_index();
+        let room = Room {
+            bytes: window_bytes.saturating_sub(self.unmeasured_bytes(durable)),
+            unmeasured_entries: durable.0.saturating_sub(self.voter_space.measured_through().0),
+        };
+        self.tell(leader, room.to_message());
     }
 
     /// Passes the proposals that fit into the write window to the core.
@@ -101,12 +105,14 @@ impl<S: StateMachine> EventLoop<S> {
             let Some(proposal) = self.window.next(window) else { break };
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
-            let Proposal { command, growth, waiter } = proposal;
+            let Proposal { command, growth, expansion_bytes, waiter } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
             } else if growth == Growth::Grows
                 && let Some(reason) = self.refusal_for_lack_of_room()
             {
+                Err(reason)
+            } else if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, expansion_bytes) {
                 Err(reason)
             } else if is_too_large {
                 Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
@@ -118,6 +124,7 @@ impl<S: StateMachine> EventLoop<S> {
                     if growth == Growth::Grows && window != Window::Unlimited {
                         self.window.appended(id.index, bytes);
                     }
+                    self.rooms.appended(id.index, expansion_bytes);
                     self.pending.proposals.insert(id, waiter);
                 }
                 Err(reason) => _ = waiter.send(Err(reason.into())),

@@ -20,6 +20,8 @@ const OVERHEAD_BYTES: u64 = 48;
 pub(super) struct Proposal<R> {
     pub(super) command: Bytes,
     pub(super) growth: Growth,
+    /// The disk space that it takes beyond what its length suggests.
+    pub(super) expansion_bytes: u64,
     pub(super) waiter: ProposalWaiter<R>,
 }
 

@@ -416,11 +416,27 @@ impl Filling<'_> {
                 keep_lease: false,
             })
         };
-        for _ in 0..3 {
-            self.pause(SECOND).await?;
-            let success = (0..KEYS).map(update).collect();
+        let mut random = Random::stream(self.steps.context.seed, "rewrites beside a larger leader");
+        let mut slow = None;
+        if self.members.len() >= 3 && random.chance(700) {
+            let follower = self.enlarge_minority().await?;
+            slow = random.chance(500).then_some(follower);
+        }
+        // Beside a slow follower, each transaction fits, but not all of them together.
+        let (rounds, keys) = if slow.is_some() { (30, KEYS / 10) } else { (3, KEYS) };
+        if let Some(node) = slow {
+            self.delay(node, "apply", 10 * SECOND);
+        }
+        for _ in 0..rounds {
+            self.pause(if slow.is_some() { SECOND / 3 } else { SECOND }).await?;
+            let success = (0..keys).map(update).collect();
             let outcome = self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await;
+            let bytes = keys * value.len();
             self.steps.note(&format!("{bytes} bytes of values are written again: {:?}", outcome.map(drop)));
+        }
+        if let Some(node) = slow {
+            self.delay(node, "apply", 0);
+            self.pause(12 * SECOND).await?;
         }
         Ok(())
     }
@@ -454,24 +470,31 @@ impl Filling<'_> {
         Ok(())
     }
 
-    /// The leader's minority has space without end. So the leader takes writes for as long as the slow follower reports space.
-    async fn fill_beside_slow_follower(&self) -> Result<(), Failure> {
-        let cluster = &self.steps.cluster;
-        let leader = cluster.leader();
+    /// Gives the leader's minority space without end. So it takes writes for as long as one other member reports space. Returns one of those.
+    async fn enlarge_minority(&self) -> Result<u8, Failure> {
+        let leader = self.steps.cluster.leader();
         let mut nodes = Vec::from_iter(self.members.iter().copied());
         nodes.sort_by_key(|node| Some(*node) != leader);
         let (minority, others) = nodes.split_at((nodes.len() - 1) / 2);
         self.set_free(&minority.iter().copied().collect(), None);
-        let worker = *Random::stream(self.steps.context.seed, "a slow worker").pick(&["apply", "wal"]);
-        self.steps.note(&format!(
-            "the nodes {minority:?} have large disks, and the worker {worker} of n{} is slow",
-            others[0]
-        ));
+        self.steps.note(&format!("the nodes {minority:?} have large disks"));
         // The members must know the size of their disks first.
         self.pause(2 * SECOND).await?;
-        cluster.machine(others[0]).delay_worker(worker, 10 * SECOND);
+        Ok(others[0])
+    }
+
+    fn delay(&self, node: u8, worker: &'static str, ns: u64) {
+        self.steps
+            .note(&format!("each job of the worker {worker} of n{node} is delayed by {} s", ns / SECOND));
+        self.steps.cluster.machine(node).delay_worker(worker, ns);
+    }
+
+    async fn fill_beside_slow_follower(&self) -> Result<(), Failure> {
+        let follower = self.enlarge_minority().await?;
+        let worker = *Random::stream(self.steps.context.seed, "a slow worker").pick(&["apply", "wal"]);
+        self.delay(follower, worker, 10 * SECOND);
         self.fill().await?;
-        cluster.machine(others[0]).delay_worker(worker, 0);
+        self.delay(follower, worker, 0);
         self.pause(12 * SECOND).await
     }
 

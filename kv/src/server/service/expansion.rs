@@ -15,14 +15,19 @@ use crate::command::{CommandBody, Operation};
 use crate::server::local::Attached;
 use crate::state_machine::cost::returns_pairs;
 
+/// The disk space for the values that a command writes again. The followers need it too.
+pub(super) fn rewritten_bytes(node: &Attached, body: &CommandBody) -> u64 {
+    let CommandBody::Operate { operation, .. } = body else { return 0 };
+    if raft::mutant!("update-unmeasured") { 0 } else { node.reader.bytes_to_rewrite(operation) }
+}
+
 /// Reserves the disk space for what a command adds to its own length. Hold it until the command is applied.
 pub(super) fn reserve_expansion(
     node: &Attached,
     body: &CommandBody,
+    rewritten_bytes: u64,
 ) -> Result<Option<ReservedSpace>, Reason> {
     let CommandBody::Operate { stamp, operation, .. } = body else { return Ok(None) };
-    let rewritten_bytes =
-        if raft::mutant!("update-unmeasured") { 0 } else { node.reader.bytes_to_rewrite(operation) };
     let response_bytes = if stamp.is_some() { response_bytes(node, operation) } else { 0 };
     let bytes = rewritten_bytes + response_bytes;
     if bytes == 0 || node.leadership.borrow().role != RoleName::Leader {

@@ -196,7 +196,7 @@ const WRITTEN_PART: u64 = 16;
 
 /// A byte of a command can take about this many on the disk: in the log, the store, the snapshot and the cleanup reserve.
 /// Long keys take the most.
-const DISK_BYTES_PER_BYTE: u64 = 8;
+pub(crate) const DISK_BYTES_PER_BYTE: u64 = 8;
 
 /// A follower takes this many of its write windows between two measurements. So one that keeps up with the leader does not have to wait.
 const FOLLOWER_WINDOWS: u64 = 2;
