@@ -62,7 +62,7 @@ names! {
     /// How far a start of `raft::machine` can apply the log without a leader.
     APPLIED = "applied", "{}", "library", Record;
 
-    /// The write-ahead log, with term and vote.
+    /// The write-ahead log, with term and vote. A recovery removes everything in it.
     LOGS = "logs", "{}/", "log", Data;
     /// A segment of the log.
     SEGMENT_SUFFIX = ".wal", "logs/*{}", "log", Data;
@@ -90,7 +90,7 @@ names! {
     /// Hard links to the value files in the snapshots.
     LINKS = "links", "snapshots/{}/", "snapshots", Data;
 
-    /// The state machine's store.
+    /// The state machine's store. A recovery removes everything in it but `remains`.
     STORE = "store", "{}/", "store", Data;
     /// sled's files, with the keys and small values.
     ENGINE_PREFIX = "store.", "store/{}N/", "store", Data;
@@ -125,7 +125,7 @@ names! {
     RECOVERY_STORE = "recovery.tmp", "store/{}/", "recovery", Temporary;
     /// At which state of the store sled has panicked in a recovery, and why.
     RECOVERY_FAILED = "recovery.failed", "store/{}", "recovery", Hint;
-    /// A restored or recovered state, until the first start.
+    /// A restored or recovered state, until the first start. Other files in it stay, unless their names end with `.tmp`.
     RESTORE = "restore", "{}/", "recovery", Data;
     /// The members that a restore has named.
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
@@ -198,7 +198,7 @@ pub(crate) const QUARANTINED: [&str; 10] = [
     IDENTITY,
 ];
 
-/// The folders that a recovery or a restore empties, except for `store/remains`. In `snapshots`, it removes only the member's own files.
+/// The folders that a recovery or a restore needs for itself. Their lines in [`ENTRIES`] say what stays in them.
 pub const EMPTIED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];
 
 /// A folder that file systems put at a mount point. It is not raftkv's, and a directory with only this is empty.

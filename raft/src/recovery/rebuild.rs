@@ -86,31 +86,77 @@ pub(super) fn best<D: Recoverable>(
     progress: Progress<'_>,
 ) -> Result<Rebuilt<D>, D::Error> {
     let mut routes = routes(survivors);
+    if let Some(rebuilt) =
+        local_shortcut(&routes).and_then(|route| follow_if_intact(route, survivors, progress))
+    {
+        return Ok(rebuilt);
+    }
     while let Some(route) = routes.pop() {
-        let Some(owner) = survivors.get_mut(route.owner) else { continue };
-        let loaded = Rebuilt::load(owner, &route, progress);
-        let Some(rebuilt) = owner.unless_damaged(loaded)? else {
-            crate::sometimes!("recovery/damaged-base");
-            routes.retain(|other| (other.owner, &other.base) != (route.owner, &route.base));
-            continue;
-        };
-        let _guard = D::repair(&rebuilt.state, survivors, route.owner, &route.base, progress)?;
-        let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
-        let Some((survivor, holder)) = holder else { return Ok(rebuilt) };
-        // A store may have more than it has recorded, and more than a damaged log.
-        let Some(log) = holder.log_of_kind(route.is_mended).filter(|log| log.holds(rebuilt.last)) else {
-            return Ok(rebuilt);
-        };
-        let replayed = Rebuilt { survivor, is_mended: route.is_mended, ..rebuilt }.replay(
-            log,
-            route.safe.index,
-            progress,
-        );
-        if let Some(rebuilt) = holder.unless_damaged(replayed)? {
-            return Ok(rebuilt);
+        match follow(&route, survivors, progress)? {
+            Outcome::Rebuilt(rebuilt) => return Ok(rebuilt),
+            Outcome::DamagedBase => {
+                crate::sometimes!("recovery/damaged-base");
+                routes.retain(|other| (other.owner, &other.base) != (route.owner, &route.base));
+            }
+            Outcome::DamagedLog => {}
         }
     }
     Err(RecoveryError::Nothing { damage: survivors.iter().flat_map(|it| it.damage.clone()).collect() }.into())
+}
+
+/// The best route may begin with the snapshot of one survivor, and go on with the log of another. The files of that snapshot must then
+/// be copied, which does not fit on a disk that is half full. Returns a route through the same log from its holder's own snapshot.
+fn local_shortcut(routes: &[Route]) -> Option<&Route> {
+    let best = routes.last()?;
+    let holder = best.log?;
+    if holder == best.owner || crate::mutant!("recovery-copies-values") {
+        return None;
+    }
+    routes.iter().rfind(|route| {
+        let has_same_log = route.log == best.log && route.is_mended == best.is_mended;
+        has_same_log
+            && route.holes == 0
+            && route.owner == holder
+            && matches!(route.base.source, Source::Snapshot(_))
+    })
+}
+
+/// The shortcut begins earlier than the best route. So its replay may not fit, or may need an old value that is damaged. Neither
+/// is an error, because the best route is tried next.
+fn follow_if_intact<D: Recoverable>(
+    route: &Route,
+    survivors: &mut [Survivor<D>],
+    progress: Progress<'_>,
+) -> Option<Rebuilt<D>> {
+    let Ok(Outcome::Rebuilt(rebuilt)) = follow(route, survivors, progress) else { return None };
+    rebuilt.skipped.is_empty().then_some(rebuilt)
+}
+
+/// Where a route has led.
+enum Outcome<D: Recoverable> {
+    Rebuilt(Rebuilt<D>),
+    DamagedBase,
+    DamagedLog,
+}
+
+fn follow<D: Recoverable>(
+    route: &Route,
+    survivors: &mut [Survivor<D>],
+    progress: Progress<'_>,
+) -> Result<Outcome<D>, D::Error> {
+    let Some(owner) = survivors.get_mut(route.owner) else { return Ok(Outcome::DamagedBase) };
+    let loaded = Rebuilt::load(owner, route, progress);
+    let Some(rebuilt) = owner.unless_damaged(loaded)? else { return Ok(Outcome::DamagedBase) };
+    let _guard = D::repair(&rebuilt.state, survivors, route.owner, &route.base, progress)?;
+    let holder = route.log.and_then(|log| Some((log, survivors.get_mut(log)?)));
+    let Some((survivor, holder)) = holder else { return Ok(Outcome::Rebuilt(rebuilt)) };
+    // A store may have more than it has recorded, and more than a damaged log.
+    let Some(log) = holder.log_of_kind(route.is_mended).filter(|log| log.holds(rebuilt.last)) else {
+        return Ok(Outcome::Rebuilt(rebuilt));
+    };
+    let rebuilt = Rebuilt { survivor, is_mended: route.is_mended, ..rebuilt };
+    let replayed = rebuilt.replay(log, route.safe.index, progress);
+    Ok(holder.unless_damaged(replayed)?.map_or(Outcome::DamagedLog, Outcome::Rebuilt))
 }
 
 impl<D: Recoverable> Rebuilt<D> {

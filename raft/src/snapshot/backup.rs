@@ -159,6 +159,15 @@ pub fn restore_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(datadir::RESTORE)
 }
 
+/// Whether a name in [`restore_dir`] is none of raftkv's. An operator may keep backups there, so such a file is never removed.
+#[must_use]
+pub fn is_foreign_to_restore(name: &str) -> bool {
+    let is_own = super::named(name).is_some()
+        || name.ends_with(datadir::SNAPSHOT_STAGED_SUFFIX)
+        || [datadir::LINKS, datadir::RESTORED_MEMBERS].contains(&name);
+    !is_own && !crate::mutant!("kept-backup-removed")
+}
+
 /// The cluster in the header of a file that is to be restored.
 pub const NO_CLUSTER: u128 = 0;
 

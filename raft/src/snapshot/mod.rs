@@ -28,7 +28,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
-mod backup;
+pub(crate) mod backup;
 mod error;
 mod folder;
 mod format;

@@ -100,7 +100,11 @@ pub fn migrate(
 /// # Errors
 /// The disk has failed.
 pub fn discard(disk: &SharedDisk, data_dir: &Path) -> Result<(), BackupError> {
-    let removed = remove::tree(&**disk, &restore_dir(data_dir), Replacement::Source);
+    let dir = restore_dir(data_dir);
+    let removed =
+        raft::recovery::empty(&**disk, &dir, Replacement::Source, raft::internal::is_foreign_to_restore);
+    // It stays if it has other files.
+    let _ = remove::empty_dir(&**disk, &dir);
     removed.map_err(|source| BackupError::Directory { path: data_dir.to_owned(), source })
 }
 

@@ -20,6 +20,7 @@ use crate::core::{HardState, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, SharedDisk};
 use crate::identity::{ClusterRecord, Identity};
+use crate::snapshot::backup::is_foreign_to_restore;
 use crate::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir};
 use crate::wal::{Wal, WalError, WalIdentity};
 
@@ -34,8 +35,7 @@ pub(crate) fn find(disk: &SharedDisk, data_dir: &Path, joins: bool) -> Result<Op
         return Ok(None);
     }
     if snapshot::files(disk, &dir)?.is_empty() && !crate::mutant!("half-restored-forms") {
-        let advice =
-            "a restore was interrupted here; run it again, or delete this folder to begin without data";
+        let advice = "a restore was interrupted here, or has not begun; run it, or move this folder away to begin without data";
         return if joins { Ok(None) } else { Err(at(std::io::Error::other(advice))) };
     }
     let staged = SnapshotDir::open(disk.clone(), &dir, NO_CLUSTER)?;
@@ -106,7 +106,7 @@ pub(crate) fn clear(disk: &dyn Disk, data_dir: &Path) -> Result<(), StartError> 
     if !disk.exists(&dir).map_err(at)? {
         return Ok(());
     }
-    for name in disk.list(&dir).map_err(at)? {
+    for name in disk.list(&dir).map_err(at)?.iter().filter(|name| !is_foreign_to_restore(name)) {
         remove::tree(disk, &dir.join(name), Replacement::Snapshot).map_err(at)?;
     }
     Ok(())

@@ -181,6 +181,33 @@ fn a_recovery_keeps_the_remains_of_lost_values() {
 }
 
 #[test]
+fn a_recovery_links_the_own_values_although_another_survivor_has_a_newer_snapshot() {
+    run(async {
+        let mut members = Members::new(2).await;
+        client(&members.net, &["client1", "client2"]).put("new", "1").await.unwrap();
+        drop(members.node(1).raft().snapshot().await.unwrap());
+        members.stop(1).await;
+        members.stop(0).await;
+        let dirs = [0, 1].map(|at| recovery::StoreDir(members.data_dir(at)));
+        let prepared = raft::recovery::Prepared::new(&dirs, &mut |_| {}).unwrap();
+        assert!(prepared.rebuilt.is_local() && prepared.plan.is_complete);
+    });
+}
+
+#[test]
+fn a_backup_in_the_folder_restore_outlives_a_start_and_a_recovery() {
+    run(async {
+        let mut members = Members::new(1).await;
+        let backup = members.path(0, "restore/backup.snap");
+        std::fs::write(&backup, "the only copy").unwrap();
+        members.restart(0).await;
+        members.stop(0).await;
+        members.recovery().apply(1, &mut |_| {}).unwrap();
+        assert!(backup.exists());
+    });
+}
+
+#[test]
 fn an_interrupted_recovery_keeps_the_old_files_if_the_new_state_is_damaged() {
     run(async {
         let mut members = Members::new(1).await;
