@@ -77,7 +77,12 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        if is_quarantine(&name) && owner(disk, &folder).is_some_and(|(its, _)| its == cluster) {
+        // An operator may have renamed a folder to keep it, for example after a date.
+        let is_named_after =
+            |member: NodeId| name.split('.').next() == Some(&format!("{QUARANTINE_PREFIX}{}", member.0));
+        if is_quarantine(&name)
+            && owner(disk, &folder).is_some_and(|(its, member)| its == cluster && is_named_after(member))
+        {
             // The identity goes last, so that this continues after a crash.
             for name in datadir::QUARANTINED {
                 remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
@@ -119,7 +124,9 @@ mod tests {
         for moved in 0..=datadir::QUARANTINED.len() {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path();
-            for (folder, cluster, member) in [("", 1, 7), ("removed-3", 1, 3), ("removed-7", 2, 7)] {
+            for (folder, cluster, member) in
+                [("", 1, 7), ("removed-3", 1, 3), ("removed-7", 2, 7), ("removed-99", 1, 2)]
+            {
                 let empty = identity::open(&RealDisk, &dir.join(folder), NodeId(member), 1).unwrap();
                 let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
                 identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
@@ -143,7 +150,10 @@ mod tests {
                 fs::rename(dir.join(name), dir.join(QUARANTINE_BEGUN).join(name)).unwrap();
             }
             finish(&RealDisk, dir).unwrap();
-            assert_eq!(RealDisk.list(dir).unwrap(), ["LOCK", "removed-7", "removed-7.2", "removed-by-hand"]);
+            assert_eq!(
+                RealDisk.list(dir).unwrap(),
+                ["LOCK", "removed-7", "removed-7.2", "removed-99", "removed-by-hand"]
+            );
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),
                 [
