@@ -45,6 +45,12 @@ impl RestoredMembers {
             ..EtcdArgs::default()
         };
         args.add_to(Overrides::default(), true, None)?;
+        let mut listed = Vec::from_iter(args.listed()?.into_values());
+        while let Some(address) = listed.pop() {
+            if listed.iter().any(|other| raft::address::overlap(other, &address)) {
+                return Err(ConfigError::Value(format!("--initial-cluster: {address} is listed twice")));
+            }
+        }
         Ok(Self { name: name.to_owned(), initial_cluster: initial_cluster.to_owned() })
     }
 
