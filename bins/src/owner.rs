@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use raft::datadir::{self, LOST_AND_FOUND};
-use rustix::fs::{Dir, Mode, OFlags, open, openat};
+use rustix::fs::{Access, AtFlags, CWD, Dir, Mode, OFlags, accessat, open, openat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
@@ -44,16 +44,31 @@ pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
         if open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).err()
             == Some(Errno::ACCESS)
         {
-            return Err(Failure::NotDone(format!(
-                "{path:?}: permission denied; check the owners of the files in {}",
-                dir.display()
-            )));
+            return Err(denied(&path, dir));
         }
         let entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
         let is_own = |entry: &DirEntry| entry.file_name() != LOST_AND_FOUND && !entry.path().is_symlink();
         paths.extend(entries.filter(is_own).map(|entry| entry.path()));
     }
     Ok(())
+}
+
+/// Fails if this user may not change what a recovery replaces.
+pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
+    let names = [datadir::LOCK, datadir::LOGS, datadir::SNAPSHOTS, datadir::STORE, datadir::RESTORE];
+    for path in names.iter().map(|name| dir.join(name)).chain([dir.to_owned()]) {
+        if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
+            return Err(denied(&path, dir));
+        }
+    }
+    Ok(())
+}
+
+fn denied(path: &Path, dir: &Path) -> Failure {
+    Failure::NotDone(format!(
+        "{path:?}: permission denied; check the owners of the files in {}",
+        dir.display()
+    ))
 }
 
 /// A directory of root that another group may write, as with Kubernetes' `fsGroup`, does not say which user the member has.
@@ -162,6 +177,9 @@ mod tests {
         assert_eq!(user("folder"), user("."));
         assert_eq!(user("folder/file"), user("."));
         assert_eq!(user(LOST_AND_FOUND), geteuid().as_raw());
+
+        raft::disk::Disk::lock_dir(&raft::disk::RealDisk, dir.path()).unwrap();
+        assert_eq!(user(datadir::LOCK), user("."));
 
         let other = tempfile::NamedTempFile::new().unwrap();
         let for_owner = ForOwner::new(dir.path());

@@ -371,8 +371,15 @@ fn force_new_cluster_acts_once_and_only_without_a_majority() {
     assert_eq!(run(cluster.client(3).put("new", "1")).unwrap(), KEYS + 2 + REVISION_BUMP);
     assert!(cluster.log(1).contains("--force-new-cluster is ignored"), "{}", cluster.log(1));
 
-    // After a start without the flag, it acts again.
+    // A second process is no start.
     cluster.kill(1);
+    let lock = raft::disk::Disk::lock_dir(&raft::disk::RealDisk, &cluster.data_dir(1)).unwrap();
+    cluster.start(1);
+    assert_eq!(exit_code(&mut cluster, 1), 2);
+    assert!(cluster.data_dir(1).join("FORCED").exists());
+    drop(lock);
+
+    // After a start without the flag, it acts again.
     cluster.start(1);
     run(cluster.client(4).put("new", "2")).unwrap();
     kill_all(&mut cluster);

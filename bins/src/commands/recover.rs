@@ -135,14 +135,12 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
             )));
         }
         expect_owner(dir)?;
+        crate::owner::expect_writable(dir)?;
         expect_majority_lost(&plan).await?;
         let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
         drawn.map_err(|error| Failure::NotDone(format!("cannot draw a random number: {error}")))?;
         let applied = recovery.apply(u64::from_le_bytes(seed), &mut progress);
-        let again = |error| {
-            Failure::NotDone(format!("{}; no data is lost: correct that, and run this again", failed(error)))
-        };
-        cluster = Some(ClusterId(applied.map_err(again)?));
+        cluster = Some(ClusterId(applied.map_err(|error| failed_to_apply(error, &plan))?));
     }
     let (member, dir) = (plan.chosen.0, chosen_dir(&plan).display());
     match cluster {
@@ -160,6 +158,19 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
         )?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The new identity commits a recovery. An error after that does not undo it.
+fn failed_to_apply(error: RecoveryError, plan: &Plan) -> Failure {
+    let error = failed(error);
+    let identity = raft::identity::load(&RealDisk, chosen_dir(plan)).ok().flatten();
+    match identity.and_then(|identity| identity.cluster) {
+        Some(record) if record.cluster != plan.cluster => Failure::PartlyDone(format!(
+            "{error}; but the directory already belongs to the new cluster {}: correct that, and start its member, which completes the recovery",
+            ClusterId(record.cluster)
+        )),
+        _ => Failure::NotDone(format!("{error}; no data is lost: correct that, and run this again")),
+    }
 }
 
 /// The recovered member would stop a cluster that works. This command has no certificate, so members with TLS do not answer it.

@@ -1,6 +1,7 @@
 //! What `raftkv serve` does around each node that the supervisor starts.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kv::internal::Host;
@@ -19,6 +20,7 @@ use super::{MIB, observer, systemd};
 use crate::cli::ServeArgs;
 use crate::commands::recover::describe;
 use crate::config::NodeConfig;
+use crate::owner;
 
 pub(super) struct Process<'a> {
     pub(super) args: &'a ServeArgs,
@@ -55,6 +57,11 @@ impl Process<'_> {
 impl Host for Process<'_> {
     fn dir_to_recover(&self) -> DataDir {
         self.dir_to_recover.clone()
+    }
+
+    fn check_permissions(&self) -> io::Result<()> {
+        let dir = &self.config.data_dir;
+        owner::expect_readable(dir).and_then(|()| owner::expect_writable(dir)).map_err(io::Error::other)
     }
 
     fn recovering(&self, plan: &Plan) {

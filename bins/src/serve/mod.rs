@@ -312,9 +312,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
     let intent = intent::of(&args, &config)?;
-    if intent.recover.is_some() {
-        crate::owner::expect_readable(&config.data_dir)?;
-    } else if member.is_none() {
+    if intent.recover.is_none() && member.is_none() {
         intent::expect_restored_members(&config)?;
     }
     let mut setup = setup(&config, seed()?, &nets, metrics);

@@ -113,21 +113,25 @@ pub fn temporary_store_bytes(dir: &DataDir) -> u64 {
 struct TemporaryEngine {
     dir: DataDir,
     kind: StoreKind,
+    /// The member's folder `store`, if that was missing. Left behind by root, it would keep the member from starting.
+    new_folder: Option<PathBuf>,
 }
 
 impl TemporaryEngine {
     /// An empty one, for which this much space must be free.
     fn new(dir: &DataDir, bytes: u64) -> Result<Self, RecoveryError> {
         remove_engine(dir).map_err(dir.failed())?;
+        let mut new_folder = None;
         let kind = match (&dir.kv.store, engine_path(dir)) {
             (StoreKind::Sled(options), Some(root)) => {
                 let failed = |source| RecoveryError::Directory { path: root.with_file_name(""), source };
+                new_folder = (!options.root.exists()).then(|| options.root.clone());
                 expect_space(&RealDisk, &root, "a temporary store", bytes).map_err(failed)?;
                 StoreKind::Sled(SledOptions { root, after_flush: None, ..options.clone() })
             }
             _ => StoreKind::Memory(MemoryDisk::default()),
         };
-        Ok(Self { dir: dir.clone(), kind })
+        Ok(Self { dir: dir.clone(), kind, new_folder })
     }
 
     /// Copies the current store of `dir`.
@@ -135,7 +139,11 @@ impl TemporaryEngine {
         let options = match &dir.kv.store {
             StoreKind::Sled(options) => options,
             StoreKind::Memory(memory) => {
-                return Ok(Self { dir: dir.clone(), kind: StoreKind::Memory(memory.durable_copy()) });
+                return Ok(Self {
+                    dir: dir.clone(),
+                    kind: StoreKind::Memory(memory.durable_copy()),
+                    new_folder: None,
+                });
             }
         };
         let name = format!("{}{}", datadir::ENGINE_PREFIX, current.number);
@@ -152,6 +160,9 @@ impl Drop for TemporaryEngine {
     fn drop(&mut self) {
         // If this fails, the next recovery or start removes the files.
         let _ = remove_engine(&self.dir);
+        if let Some(folder) = &self.new_folder {
+            let _ = remove::empty_dir(&RealDisk, folder);
+        }
     }
 }
 
@@ -207,7 +218,7 @@ impl Scratch {
 
     /// The options with which to open it.
     pub(super) fn options(&self) -> KvOptions {
-        let TemporaryEngine { dir, kind } = &self.engine;
+        let TemporaryEngine { dir, kind, .. } = &self.engine;
         KvOptions { dir: path(dir), store: kind.clone(), ..dir.kv.clone() }
     }
 }

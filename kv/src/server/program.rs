@@ -32,6 +32,14 @@ pub trait Host: Sync {
     /// The data directory, with the place for the temporary store of a recovery.
     fn dir_to_recover(&self) -> DataDir;
 
+    /// See [`Program::check_permissions`].
+    ///
+    /// # Errors
+    /// As there.
+    fn check_permissions(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// A recovery with this plan is about to be applied.
     fn recovering(&self, plan: &Plan);
 
@@ -80,6 +88,10 @@ impl Program for Store<'_> {
 
     fn recovery(&self) -> Option<PrepareRecovery> {
         Some(prepare_recovery(self.host.dir_to_recover()))
+    }
+
+    fn check_permissions(&self) -> io::Result<()> {
+        self.host.check_permissions()
     }
 
     fn recovering(&self, recovery: &dyn PreparedRecovery) {

@@ -47,9 +47,10 @@ impl RecoveryMarker {
         Ok(Some(Self::decode(&String::from_utf8_lossy(&bytes))))
     }
 
-    /// Writes or removes the file, durably.
+    /// Writes or removes the file, durably. Fails if the directory is locked: the marker is then that of a running member.
     pub(crate) fn store(marker: Option<Self>, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk.create_dir_all(dir)?;
+        let _lock = using_ballast(disk, dir, || disk.lock_dir(dir))?;
         if let Some(marker) = marker {
             let write = || replace(disk, dir, FORCED_STAGED, &[FORCED], marker.encode().as_bytes());
             return using_ballast(disk, dir, write);

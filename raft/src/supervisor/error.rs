@@ -24,7 +24,7 @@ pub enum HealingError {
         hold: HaltMarker,
     },
     /// The data directory belongs to another cluster than the one that the member is limited to.
-    #[error("{reason}; correct that setting or the data directory")]
+    #[error("{reason}; correct that setting or the data directory {}", .path.display())]
     OtherCluster {
         /// The data directory.
         path: PathBuf,

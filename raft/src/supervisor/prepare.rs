@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use super::decide::{
-    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, LoneOrder, LoneStart, Stage, StartOptions,
+    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, ExpectedOwner, LoneOrder, LoneStart, Stage,
+    StartOptions,
 };
 use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
-use super::recover::Recoverer;
+use super::recover::{Inspection, Recoverer};
 use super::{Supervisor, manual_join, quarantine};
 use crate::datadir::RecoveryRequest;
 use crate::identity;
@@ -46,12 +47,7 @@ pub(super) async fn prepare<P: Program>(
     if let Some(is_alone) = check_founders(&intent, disk, options, environment, &recoverer).await? {
         bootstrap = decide::after_lone_start(bootstrap, is_alone);
     }
-    let is_recovered = match &program.recovery() {
-        Some(prepare) => {
-            recoverer.follow(found, intent.recover, prepare, |it| program.recovering(it)).await?
-        }
-        None => found.is_recovered,
-    };
+    let is_recovered = follow_request(&intent, options, found, &recoverer, program).await?;
     // Its thread is not needed while a member waits to be added.
     drop(recoverer);
 
@@ -82,6 +78,30 @@ pub(super) async fn prepare<P: Program>(
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }
     Ok(supervisor)
+}
+
+/// Returns what [`Recoverer::follow`] does.
+async fn follow_request(
+    intent: &Intent,
+    options: &NodeOptions,
+    found: Inspection,
+    recoverer: &Recoverer,
+    program: &impl Program,
+) -> Result<bool, PrepareError> {
+    let Some(prepare) = program.recovery() else { return Ok(found.is_recovered) };
+    let expected = match intent.members {
+        Members::ById => ExpectedOwner::Member(options.core.id),
+        Members::SelfHealing(SelfHealing { cluster: Some(cluster), .. }) => ExpectedOwner::Cluster(cluster),
+        Members::SelfHealing(_) | Members::ByAddress => ExpectedOwner::Anybody,
+    };
+    if found.is_wrong_volume(expected) {
+        // The next stages refuse it, as in any other start.
+        return Ok(false);
+    }
+    if intent.recover.is_some_and(|request| found.would_attempt(request)) {
+        program.check_permissions().map_err(PrepareError::Recovery)?;
+    }
+    recoverer.follow(found, intent.recover, &prepare, |it| program.recovering(it)).await
 }
 
 async fn judge_flags(

@@ -1,5 +1,6 @@
 //! What the supervisor needs from the program that it runs.
 
+use std::io;
 use std::sync::Arc;
 
 use super::containment::MemberDir;
@@ -37,6 +38,14 @@ pub trait Program: Sync {
     /// How it rebuilds its state for a recovery. `None` if a start cannot be asked for one.
     fn recovery(&self) -> Option<PrepareRecovery> {
         None
+    }
+
+    /// Comes before each attempt to recover. An error ends the process, and does not use up the request.
+    ///
+    /// # Errors
+    /// The process may not use one of the member's files. A recovery would take that for damage.
+    fn check_permissions(&self) -> io::Result<()> {
+        Ok(())
     }
 
     /// That recovery is about to be applied.

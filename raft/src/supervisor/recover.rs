@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, AfterRefusal, DiskState, Objection, ProbedPeer, Stage, Verdict};
+use super::decide::{self, AfterRefusal, DiskState, ExpectedOwner, Objection, ProbedPeer, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
 use super::{PANICKED, at, when_space_allows};
@@ -56,6 +56,22 @@ pub struct Inspection {
     /// Its identity, if it has a log.
     member: Option<Identity>,
     marker: Option<RecoveryMarker>,
+}
+
+impl Inspection {
+    /// That of the member, if it has a log.
+    fn cluster(&self) -> Option<u128> {
+        Some(self.member.as_ref()?.cluster.as_ref()?.cluster)
+    }
+
+    pub(super) fn is_wrong_volume(&self, expected: ExpectedOwner) -> bool {
+        let Some((identity, cluster)) = self.member.as_ref().zip(self.cluster()) else { return false };
+        decide::is_wrong_volume(expected, identity.member, cluster)
+    }
+
+    pub(super) fn would_attempt(&self, request: RecoveryRequest) -> bool {
+        decide::judge_request(request, self.cluster(), self.marker) == Verdict::Attempt
+    }
 }
 
 enum Attempt {
@@ -111,12 +127,12 @@ impl Recoverer {
         prepare: &PrepareRecovery,
         show: impl Fn(&dyn PreparedRecovery),
     ) -> Result<bool, PrepareError> {
+        let cluster = found.cluster();
         let Inspection { mut is_recovered, member, marker, .. } = found;
         let Some(request) = request else {
             return self.change_marker(marker, None).await.map(|()| is_recovered);
         };
         let flag = if request == RecoveryRequest::Forced { "--force-new-cluster" } else { "--recover" };
-        let cluster = member.as_ref().and_then(|identity| Some(identity.cluster.as_ref()?.cluster));
         let mut next_marker = Some(RecoveryMarker::Seen(request));
         match (decide::judge_request(request, cluster, marker), member) {
             (Verdict::OtherCluster { named, own }, _) => {
@@ -309,7 +325,10 @@ impl Recoverer {
             let dir = Arc::clone(&self.dir);
             let stored =
                 self.on_worker(move || RecoveryMarker::store(to, &**dir.shared_disk(), dir.location()));
-            stored.await?.map_err(at(&self.dir.location().join(datadir::FORCED)))
+            stored.await?.map_err(|error| match error.kind() {
+                io::ErrorKind::WouldBlock => StartError::Locked { path: self.dir.location().to_owned() },
+                _ => at(&self.dir.location().join(datadir::FORCED))(error),
+            })
         };
         match store().await {
             Err(error) if datadir::is_disk_full(&error) => {}

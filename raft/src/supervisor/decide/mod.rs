@@ -66,7 +66,9 @@ pub(crate) use first_start::{
 };
 pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
-pub(crate) use recovery_request::{AfterRefusal, REFUSALS_MAX, Verdict, after_refusal, judge_request};
+pub(crate) use recovery_request::{
+    AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, is_wrong_volume, judge_request,
+};
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};

@@ -3,12 +3,34 @@
 //! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
 //! the next restart. Here a request acts once: a marker says that the last start had it, and a start without it removes the marker.
 
+use crate::core::NodeId;
 use crate::datadir::{RecoveryMarker, RecoveryRequest};
+use crate::lineage::supersedes;
 use crate::mutant;
 
 /// After so many refusals, a forced start is an ordinary one. A person repeats a refused start after stopping the others. But systemd
 /// would repeat it until they happen to be silent.
 pub(crate) const REFUSALS_MAX: usize = 3;
+
+/// Whose data the settings of a start expect in its directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ExpectedOwner {
+    Anybody,
+    Member(NodeId),
+    /// A member of this cluster, or of one that was recovered from it.
+    Cluster(u128),
+}
+
+/// The wrong volume may be mounted. The start will refuse it, and must not make it a new cluster before that: started later in its
+/// right place, it would fence its own intact majority.
+pub(crate) fn is_wrong_volume(expected: ExpectedOwner, member: NodeId, cluster: u128) -> bool {
+    let is_expected = match expected {
+        ExpectedOwner::Anybody => true,
+        ExpectedOwner::Member(id) => member == id,
+        ExpectedOwner::Cluster(id) => cluster == id || supersedes(cluster, id),
+    };
+    !is_expected && !mutant!("wrong-volume-recovered")
+}
 
 /// What a start does about its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +99,13 @@ pub(crate) fn after_refusal(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_settings_can_exclude_a_volume() {
+        use ExpectedOwner::{Anybody, Cluster, Member};
+        let settings = [Anybody, Member(NodeId(1)), Cluster(7), Member(NodeId(2)), Cluster(8 << 100)];
+        assert_eq!(settings.map(|it| is_wrong_volume(it, NodeId(1), 7)), [false, false, false, true, true]);
+    }
 
     #[test]
     fn a_request_that_is_left_on_is_tried_a_few_times_at_most() {
