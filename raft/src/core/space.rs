@@ -83,8 +83,16 @@ impl Raft {
     #[cfg(feature = "node")]
     pub(crate) fn has_ample_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let has_space = |id| self.answers_lately(leader, id) && self.space_of(leader, id) == Space::Ample;
-        quorum::agrees(self.shared.configurations.current(), |id| has_space(id) && counts(id))
+        self.has_answering_quorum(|id| self.space_of(leader, id) == Space::Ample && counts(id))
+    }
+
+    /// The same, whatever their space.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_answering_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        quorum::agrees(self.shared.configurations.current(), |id| {
+            self.answers_lately(leader, id) && counts(id)
+        })
     }
 
     /// On a leader: the last entry that this member has acknowledged.

@@ -320,9 +320,9 @@ impl<S: StateMachine> EventLoop<S> {
         match request {
             Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
             Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
-            Request::Propose { command, growth, expansion_bytes, waiter } => {
+            Request::Propose { command, growth, rewrite_disk_bytes, waiter } => {
                 self.window.push(
-                    Proposal { command, growth, expansion_bytes, waiter },
+                    Proposal { command, growth, rewrite_disk_bytes, waiter },
                     self.options.core.log_bytes_max,
                 );
                 self.propose_waiting();

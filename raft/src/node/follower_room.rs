@@ -4,8 +4,10 @@
 //! could append so much until then that no delete fits on the followers. So each follower reports its *room*: how many bytes of entries
 //! it can take after its durable log. The leader admits writes only while a quorum has room left.
 //!
-//! A short command can write far more than its own bytes, such as stored values again. Only the leader knows this *expansion* in advance.
-//! It takes that from each follower's room, until the follower has measured the entry.
+//! A short command can write far more than its own bytes, by writing stored values again. Only the leader knows the size of such
+//! a *rewrite* in advance. It takes that from each follower's room, until the follower has measured the entry.
+//!
+//! Sizes are in bytes of entries, unless their names say `disk`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +24,8 @@ const VALID_TIMEOUTS: u32 = 8;
 /// So many reports follow once the window is too large for them. They replace the last small one, and some may be lost.
 const LAST_REPORTS: u32 = 8;
 
-/// Beyond this many for one follower, an expansion is added to the one before it.
-const EXPANSIONS_MAX: usize = 256;
+/// Beyond this many for one follower, a rewrite is added to the one before it.
+const REWRITES_MAX: usize = 256;
 
 /// In a message, so many low bits have [`Room::bytes`], and the others [`Room::unmeasured_entries`].
 const BYTES_BITS: u32 = 38;
@@ -86,21 +88,21 @@ struct Report {
     /// The last entry that the follower had acknowledged before. Zero until it first acknowledges one of this leader.
     after: Index,
     ticks_left: u32,
-    expansions: Expansions,
+    rewrites: Rewrites,
 }
 
-/// The expansions that a follower has not measured yet.
+/// The rewrites that a follower has not measured yet.
 #[derive(Default)]
-struct Expansions {
+struct Rewrites {
     /// The index of each entry and the room that it takes, oldest first.
     entries: VecDeque<(Index, u64)>,
     bytes: u64,
 }
 
-impl Expansions {
+impl Rewrites {
     fn push(&mut self, index: Index, mut bytes: u64) {
         self.bytes += bytes;
-        if self.entries.len() == EXPANSIONS_MAX
+        if self.entries.len() == REWRITES_MAX
             && let Some((_, earlier_bytes)) = self.entries.pop_back()
         {
             bytes += earlier_bytes;
@@ -126,24 +128,24 @@ pub(super) struct FollowerRooms {
 impl FollowerRooms {
     pub(super) fn reported(&mut self, raft: &Raft, from: NodeId, room: Room, timeout_ticks: u32) {
         let Some(after) = raft.matched_by(from) else { return };
-        let mut expansions = self.reports.remove(&from).map(|report| report.expansions).unwrap_or_default();
+        let mut rewrites = self.reports.remove(&from).map(|report| report.rewrites).unwrap_or_default();
         let unmeasured_entries =
-            if crate::mutant!("expansion-forgotten") { 0 } else { room.unmeasured_entries };
-        expansions.measured(Index(after.0.saturating_sub(unmeasured_entries)));
+            if crate::mutant!("rewrite-forgotten") { 0 } else { room.unmeasured_entries };
+        rewrites.measured(Index(after.0.saturating_sub(unmeasured_entries)));
         let ticks_left = timeout_ticks.saturating_mul(VALID_TIMEOUTS);
-        self.reports.insert(from, Report { room, after, ticks_left, expansions });
+        self.reports.insert(from, Report { room, after, ticks_left, rewrites });
     }
 
-    /// The leader has appended an entry whose expansion takes this much disk space.
-    pub(super) fn appended(&mut self, index: Index, expansion_bytes: u64) {
-        if expansion_bytes > 0 {
+    /// The leader has appended an entry whose rewrite takes this much disk space.
+    pub(super) fn appended(&mut self, index: Index, rewrite_disk_bytes: u64) {
+        if rewrite_disk_bytes > 0 {
             for report in self.reports.values_mut() {
-                report.expansions.push(index, expansion_bytes.div_ceil(DISK_BYTES_PER_BYTE));
+                report.rewrites.push(index, room_for(rewrite_disk_bytes));
             }
         }
     }
 
-    pub(super) fn tick(&mut self, raft: &Raft, sizes: &LogSizes) {
+    pub(super) fn tick(&mut self, raft: &Raft, sizes: &LogSizes, rewrite_disk_bytes: u64) {
         self.reports.retain(|id, report| {
             let Some(matched) = raft.matched_by(*id) else { return false };
             if report.after == Index::ZERO {
@@ -152,39 +154,87 @@ impl FollowerRooms {
             report.ticks_left -= 1;
             report.ticks_left > 0
         });
-        self.exhausted_ticks =
-            if self.is_exhausted(raft, sizes) { self.exhausted_ticks.saturating_add(1) } else { 0 };
+        self.exhausted_ticks = if self.is_exhausted(raft, sizes, rewrite_disk_bytes) {
+            self.exhausted_ticks.saturating_add(1)
+        } else {
+            0
+        };
     }
 
-    /// Whether a quorum has ample space, but not without the followers whose room is used up.
-    pub(super) fn is_exhausted(&self, raft: &Raft, sizes: &LogSizes) -> bool {
-        self.lacking(raft, sizes, 1).is_some() && !crate::mutant!("slow-follower-ample")
+    /// Whether a quorum has ample space, but not without the followers that have no room left for the next proposal. That one rewrites
+    /// `rewrite_disk_bytes`. If it is going to be [refused](Self::refusal), nothing waits for it.
+    pub(super) fn is_exhausted(&self, raft: &Raft, sizes: &LogSizes, rewrite_disk_bytes: u64) -> bool {
+        let is_refused = self.refusal(raft, rewrite_disk_bytes).is_some();
+        let next_bytes = if is_refused { 0 } else { room_for(rewrite_disk_bytes) };
+        let is_used_up = |id: NodeId, report: &Report| {
+            let Some(matched) = raft.matched_by(id) else { return false };
+            let after = if report.after == Index::ZERO { matched } else { report.after };
+            let entry_bytes = sizes.bytes_between(raft, after, raft.last_log_id().index);
+            entry_bytes + report.rewrites.bytes + next_bytes >= report.room.bytes
+        };
+        self.needed_for_quorum(raft, is_used_up).is_some() && !crate::mutant!("slow-follower-ample")
     }
 
-    /// Refuses a command whose expansion takes more disk space than a quorum has room for.
-    pub(super) fn refusal(&self, raft: &Raft, sizes: &LogSizes, expansion_bytes: u64) -> Option<Reason> {
-        if expansion_bytes == 0 || crate::mutant!("expansion-fits-leader") {
+    /// Refuses a rewrite for which a quorum has no room even if it comes alone.
+    pub(super) fn refusal(&self, raft: &Raft, rewrite_disk_bytes: u64) -> Option<Reason> {
+        let bytes = room_for(rewrite_disk_bytes);
+        if bytes == 0 {
             return None;
         }
-        let full = self.lacking(raft, sizes, expansion_bytes.div_ceil(DISK_BYTES_PER_BYTE))?;
+        let full = self.needed_for_quorum(raft, |_, report| bytes >= report.room.bytes)?;
         Some(Reason::NoSpace { growth: Growth::Grows, full })
     }
 
-    /// The followers that have less room than `bytes`, if a quorum has ample space only with them.
-    fn lacking(&self, raft: &Raft, sizes: &LogSizes, bytes: u64) -> Option<BTreeSet<NodeId>> {
-        let mut lacking = BTreeSet::new();
-        for (&id, report) in &self.reports {
-            let Some(matched) = raft.matched_by(id) else { continue };
-            let after = if report.after == Index::ZERO { matched } else { report.after };
-            let used_bytes =
-                sizes.bytes_between(raft, after, raft.last_log_id().index) + report.expansions.bytes;
-            if used_bytes + bytes > report.room.bytes {
-                lacking.insert(id);
-            }
-        }
+    /// The followers that `lacks_room` selects, if a quorum has ample space only with them.
+    fn needed_for_quorum(
+        &self,
+        raft: &Raft,
+        lacks_room: impl Fn(NodeId, &Report) -> bool,
+    ) -> Option<BTreeSet<NodeId>> {
+        let lacking: BTreeSet<NodeId> =
+            self.reports.iter().filter(|(id, report)| lacks_room(**id, report)).map(|(id, _)| *id).collect();
         let are_needed = !lacking.is_empty()
             && raft.has_ample_quorum(|_| true)
             && !raft.has_ample_quorum(|id| !lacking.contains(&id));
         are_needed.then_some(lacking)
+    }
+
+    /// The largest room that a quorum has reported, whether its space is ample or not. Unlimited if no quorum answers.
+    pub(super) fn quorum_disk_bytes(&self, raft: &Raft) -> u64 {
+        let has_quorum = |bytes: &u64| {
+            raft.has_answering_quorum(|id| {
+                self.reports.get(&id).is_none_or(|report| report.room.bytes >= *bytes)
+            })
+        };
+        let candidates = self.reports.values().map(|report| report.room.bytes).chain([u64::MAX]);
+        candidates.filter(has_quorum).max().unwrap_or(u64::MAX).saturating_mul(DISK_BYTES_PER_BYTE)
+    }
+}
+
+fn room_for(rewrite_disk_bytes: u64) -> u64 {
+    if crate::mutant!("rewrite-fits-leader") { 0 } else { rewrite_disk_bytes.div_ceil(DISK_BYTES_PER_BYTE) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_room_do_not_overflow_into_each_other() {
+        let room = Room { bytes: u64::MAX, unmeasured_entries: 6 };
+        let MessageBody::KeepLog { after } = room.to_message() else { panic!() };
+        let room = Room::from_keep_log(after);
+        assert!(room.bytes > REPORTED_BYTES_MAX && room.unmeasured_entries == 6);
+    }
+
+    #[test]
+    fn merged_rewrites_count_until_the_last_is_measured() {
+        let mut rewrites = Rewrites::default();
+        (1..=300).for_each(|index| rewrites.push(Index(index), 1));
+        let left = [100, 299, 300].map(|through| {
+            rewrites.measured(Index(through));
+            rewrites.bytes
+        });
+        assert_eq!(left, [200, 45, 0]);
     }
 }

@@ -67,7 +67,7 @@ pub(crate) type ProposalWaiter<R> = oneshot::Sender<Result<R, RequestError>>;
 pub(crate) type ReadWaiter = oneshot::Sender<Result<Index, Reason>>;
 
 pub(crate) enum Request<R> {
-    Propose { command: Bytes, growth: Growth, expansion_bytes: u64, waiter: ProposalWaiter<R> },
+    Propose { command: Bytes, growth: Growth, rewrite_disk_bytes: u64, waiter: ProposalWaiter<R> },
     Read { waiter: ReadWaiter },
     Status { waiter: oneshot::Sender<NodeStatus> },
     Change { changes: Vec<Change>, waiter: ChangeWaiter },
@@ -115,23 +115,23 @@ pub fn spare_space<R>(node: &RaftHandle<R>) -> &SpareSpace {
     &node.context.spare_space
 }
 
-/// [`RaftHandle::propose_start`] for a command that takes `expansion_bytes` more disk space than its length suggests. It is refused
+/// [`RaftHandle::propose_start`] for a command that writes stored data again, which takes `rewrite_disk_bytes`. It is refused
 /// unless enough followers have room for that.
 ///
 /// # Errors
 /// The command was refused, so it was not done.
-pub fn propose_expanding<R: Send + 'static>(
+pub fn propose_rewriting<R: Send + 'static>(
     node: &RaftHandle<R>,
     command: Bytes,
     growth: Growth,
-    expansion_bytes: u64,
+    rewrite_disk_bytes: u64,
 ) -> Result<oneshot::Receiver<Result<R, RequestError>>, Reason> {
     let bytes = command.len() as u64;
     if bytes > node.command_bytes_max {
         return Err(Reason::TooLarge { bytes, limit: node.command_bytes_max });
     }
     let (waiter, answer) = oneshot::channel();
-    node.request(Request::Propose { command, growth, expansion_bytes, waiter })?;
+    node.request(Request::Propose { command, growth, rewrite_disk_bytes, waiter })?;
     Ok(answer)
 }
 
@@ -223,7 +223,7 @@ impl<R: Send + 'static> RaftHandle<R> {
         command: Bytes,
         growth: Growth,
     ) -> Result<oneshot::Receiver<Result<R, RequestError>>, Reason> {
-        propose_expanding(self, command, growth, 0)
+        propose_rewriting(self, command, growth, 0)
     }
 
     /// Waits until this node has applied everything that was committed before the call. After that, reading the state

@@ -105,14 +105,14 @@ impl<S: StateMachine> EventLoop<S> {
             let Some(proposal) = self.window.next(window) else { break };
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
-            let Proposal { command, growth, expansion_bytes, waiter } = proposal;
+            let Proposal { command, growth, rewrite_disk_bytes, waiter } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
             } else if growth == Growth::Grows
                 && let Some(reason) = self.refusal_for_lack_of_room()
             {
                 Err(reason)
-            } else if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, expansion_bytes) {
+            } else if let Some(reason) = self.rooms.refusal(&self.raft, rewrite_disk_bytes) {
                 Err(reason)
             } else if is_too_large {
                 Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
@@ -124,7 +124,7 @@ impl<S: StateMachine> EventLoop<S> {
                     if growth == Growth::Grows && window != Window::Unlimited {
                         self.window.appended(id.index, bytes);
                     }
-                    self.rooms.appended(id.index, expansion_bytes);
+                    self.rooms.appended(id.index, rewrite_disk_bytes);
                     self.pending.proposals.insert(id, waiter);
                 }
                 Err(reason) => _ = waiter.send(Err(reason.into())),
@@ -137,7 +137,8 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Notes whether the followers have room again, and returns the window for the next proposal.
     fn update_window(&mut self) -> Window {
-        let is_exhausted = self.rooms.is_exhausted(&self.raft, &self.log_sizes);
+        let is_exhausted =
+            self.rooms.is_exhausted(&self.raft, &self.log_sizes, self.window.next_rewrite_disk_bytes());
         if !is_exhausted {
             self.rooms.exhausted_ticks = 0;
         }
@@ -171,7 +172,8 @@ impl<S: StateMachine> EventLoop<S> {
     pub(super) fn tick_room(&mut self) {
         self.room_reporter.tick();
         self.log_sizes.tick(&self.raft);
-        self.rooms.tick(&self.raft, &self.log_sizes);
+        self.rooms.tick(&self.raft, &self.log_sizes, self.window.next_rewrite_disk_bytes());
+        self.storage.set_quorum_bytes(self.rooms.quorum_disk_bytes(&self.raft));
         if self.rooms.exhausted_ticks == self.room_patience_ticks() {
             tracing::warn!(
                 "writes are refused until the followers have caught up, because more entries might not fit on their disks"

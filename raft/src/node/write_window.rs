@@ -20,8 +20,8 @@ const OVERHEAD_BYTES: u64 = 48;
 pub(super) struct Proposal<R> {
     pub(super) command: Bytes,
     pub(super) growth: Growth,
-    /// The disk space that it takes beyond what its length suggests.
-    pub(super) expansion_bytes: u64,
+    /// The disk space for the stored data that it writes again.
+    pub(super) rewrite_disk_bytes: u64,
     pub(super) waiter: ProposalWaiter<R>,
 }
 
@@ -84,6 +84,11 @@ impl<R> WriteWindow<R> {
 
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
+    }
+
+    /// That of the oldest waiting proposal.
+    pub(super) fn next_rewrite_disk_bytes(&self) -> u64 {
+        self.waiting.front().map_or(0, |proposal| proposal.rewrite_disk_bytes)
     }
 
     /// The node stops. No waiting command is in its log.

@@ -262,6 +262,9 @@ impl Filling<'_> {
         if self.variant == Some(Variant::Rewrites) {
             self.rewrite_values(3 * low_bytes).await?;
         }
+        if self.variant == Some(Variant::OldValues) && self.has_larger_leader() {
+            self.enlarge_minority().await?;
+        }
         if self.has_slow_follower {
             self.fill_beside_slow_follower().await?;
         } else {
@@ -304,6 +307,10 @@ impl Filling<'_> {
             }
         }
         Ok(())
+    }
+
+    fn has_larger_leader(&self) -> bool {
+        self.members.len() >= 3 && Random::stream(self.steps.context.seed, "a larger leader").chance(600)
     }
 
     /// Whether the small member must return while a client sends commands.
@@ -416,9 +423,9 @@ impl Filling<'_> {
                 keep_lease: false,
             })
         };
-        let mut random = Random::stream(self.steps.context.seed, "rewrites beside a larger leader");
+        let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
         let mut slow = None;
-        if self.members.len() >= 3 && random.chance(700) {
+        if self.has_larger_leader() {
             let follower = self.enlarge_minority().await?;
             slow = random.chance(500).then_some(follower);
         }

@@ -1,4 +1,4 @@
-//! The leader refuses a short command that would take more disk space than it has.
+//! The leader refuses a short command that would take more disk space than it or a quorum has.
 //!
 //! The write window bounds commands by their length. Besides [deletes](super::deletes), two kinds expand far beyond that:
 //!
@@ -6,10 +6,11 @@
 //! - A session keeps its responses until they are acknowledged, so they go into checkpoints and snapshots. A delete with `prev_kv` has
 //!   a large one.
 //!
-//! Neither frees anything, so they must not use the cleanup reserve.
+//! Neither frees anything, so they must not use the cleanup reserve. The node counts rewritten values against its followers' room. Responses
+//! are compared with that room here, because a call of etcd's API can go on without its session.
 
 use raft::core::{Reason, RoleName};
-use raft::internal::{ReservedSpace, spare_space};
+use raft::internal::{ReservedSpace, SpareSpace, spare_space};
 
 use crate::command::{CommandBody, Operation};
 use crate::server::local::Attached;
@@ -34,8 +35,10 @@ pub(super) fn reserve_expansion(
         return Ok(None);
     }
     let spare = spare_space(&node.raft);
+    let unusable_bytes =
+        if response_bytes > 0 { unusable_for_responses(spare) } else { spare.cleanup_bytes() };
     // The last measurement may not have seen the kept responses. If it has, they count twice, which leaves a margin.
-    let left_bytes = spare.cleanup_bytes() + node.reader.bytes_of_responses();
+    let left_bytes = unusable_bytes.saturating_add(node.reader.bytes_of_responses());
     match spare.borrow(bytes, left_bytes) {
         Ok(reserved) => Ok(Some(reserved.using(rewritten_bytes))),
         Err(shortage) => {
@@ -56,6 +59,13 @@ fn response_bytes(node: &Attached, operation: &Operation) -> u64 {
         return 0;
     }
     let spare = spare_space(&node.raft);
-    let all_fit = node.reader.bytes_to_fill_sessions() <= spare.bytes().saturating_sub(spare.cleanup_bytes());
+    let all_fit =
+        node.reader.bytes_to_fill_sessions() <= spare.bytes().saturating_sub(unusable_for_responses(spare));
     if all_fit { 0 } else { node.reader.bytes_to_keep_response(operation) }
+}
+
+/// The followers keep the responses too, so space that only the leader has does not count.
+fn unusable_for_responses(spare: &SpareSpace) -> u64 {
+    let surplus_bytes = if raft::mutant!("response-fits-leader") { 0 } else { spare.surplus_bytes() };
+    spare.cleanup_bytes().saturating_add(surplus_bytes)
 }

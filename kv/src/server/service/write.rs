@@ -100,7 +100,7 @@ impl Service {
             let _space = reserve_expansion(node, body, rewritten_bytes)?;
             let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
             Ok(Running::Proposal {
-                proposed: raft::internal::propose_expanding(
+                proposed: raft::internal::propose_rewriting(
                     &node.raft,
                     payload,
                     body.growth(),

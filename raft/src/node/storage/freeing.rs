@@ -35,6 +35,10 @@ impl<S: StateMachine> Storage<S> {
         if self.free_bytes().is_some() { self.space.window_bytes() } else { u64::MAX }
     }
 
+    pub(crate) fn set_quorum_bytes(&self, bytes: u64) {
+        self.space.shared().set_quorum_bytes(bytes);
+    }
+
     /// Whether applying waits for neither space nor a repair.
     pub(crate) fn can_apply(&self) -> bool {
         !self.applying_lacks_space() && self.blocked.is_none()

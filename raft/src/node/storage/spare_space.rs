@@ -20,6 +20,8 @@ struct Account {
     spare_bytes: u64,
     cleanup_bytes: u64,
     reserved_bytes: u64,
+    /// What the followers of a quorum have beside their cleanup reserves.
+    quorum_bytes: u64,
 }
 
 impl Account {
@@ -45,6 +47,7 @@ impl SpareSpace {
             spare_bytes: u64::MAX,
             cleanup_bytes: 0,
             reserved_bytes: 0,
+            quorum_bytes: u64::MAX,
         })))
     }
 
@@ -57,6 +60,17 @@ impl SpareSpace {
         account.measured_bytes = Some(spare_bytes);
         account.spare_bytes = spare_bytes;
         account.cleanup_bytes = cleanup_bytes;
+    }
+
+    pub(super) fn set_quorum_bytes(&self, bytes: u64) {
+        self.lock().quorum_bytes = bytes;
+    }
+
+    /// How much more this leader has beside its cleanup reserve than the followers of a quorum.
+    #[must_use]
+    pub fn surplus_bytes(&self) -> u64 {
+        let account = self.lock();
+        account.spare_bytes.saturating_sub(account.cleanup_bytes).saturating_sub(account.quorum_bytes)
     }
 
     /// What can still be reserved.
