@@ -107,9 +107,9 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
         let advice = "choose a directory on another disk";
         match below.iter().next().map(|folder| folder.to_str().unwrap_or_default()) {
             None => return Err(unusable(&format!("it is the data directory; {advice}"))),
-            Some(folder) if datadir::EMPTIED_BY_RECOVERY.contains(&folder) => {
+            Some(folder) if datadir::USED_BY_RECOVERY.contains(&folder) => {
                 let why =
-                    format!("a recovery or a restore empties `{folder}` in the data directory; {advice}");
+                    format!("a recovery or a removal empties `{folder}` in the data directory; {advice}");
                 if !is_member {
                     return Err(unusable(&why));
                 }

@@ -125,7 +125,7 @@ names! {
     RECOVERY_STORE = "recovery.tmp", "store/{}/", "recovery", Temporary;
     /// At which state of the store sled has panicked in a recovery, and why.
     RECOVERY_FAILED = "recovery.failed", "store/{}", "recovery", Hint;
-    /// A restored or recovered state, until the first start. Other files in it stay, unless their names end with `.tmp`.
+    /// A restored or recovered state, until the first start. A start removes only names that raftkv gives its own files. A quarantine takes the whole folder.
     RESTORE = "restore", "{}/", "recovery", Data;
     /// The members that a restore has named.
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
@@ -199,7 +199,7 @@ pub(crate) const QUARANTINED: [&str; 10] = [
 ];
 
 /// The folders that a recovery or a restore needs for itself. Their lines in [`ENTRIES`] say what stays in them.
-pub const EMPTIED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];
+pub const USED_BY_RECOVERY: [&str; 3] = [LOGS, STORE, RESTORE];
 
 /// A folder that file systems put at a mount point. It is not raftkv's, and a directory with only this is empty.
 pub const LOST_AND_FOUND: &str = "lost+found";

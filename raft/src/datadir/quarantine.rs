@@ -13,6 +13,12 @@ pub fn is_quarantine(name: &str) -> bool {
         .is_some_and(|id| id.split('.').all(|part| part.parse::<u64>().is_ok()))
 }
 
+/// Whether raftkv can have given this name to the folder of `member`. An operator may have renamed it after a date, to keep it.
+pub(crate) fn is_quarantine_of(name: &str, member: u64) -> bool {
+    let (stem, number) = name.split_once('.').unwrap_or((name, "1"));
+    stem == format!("{QUARANTINE_PREFIX}{member}") && number.parse::<u8>().is_ok()
+}
+
 /// Whether a data directory has such a folder, finished or not.
 pub(crate) fn has_quarantine(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     Ok(disk.list(dir)?.iter().any(|name| name == QUARANTINE_BEGUN || is_quarantine(name)))

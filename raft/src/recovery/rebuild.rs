@@ -129,7 +129,7 @@ fn follow_if_intact<D: Recoverable>(
     progress: Progress<'_>,
 ) -> Option<Rebuilt<D>> {
     let Ok(Outcome::Rebuilt(rebuilt)) = follow(route, survivors, progress) else { return None };
-    rebuilt.skipped.is_empty().then_some(rebuilt)
+    (rebuilt.skipped.is_empty() || crate::mutant!("own-snapshot-skips")).then_some(rebuilt)
 }
 
 /// Where a route has led.

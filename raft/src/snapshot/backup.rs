@@ -159,7 +159,7 @@ pub fn restore_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(datadir::RESTORE)
 }
 
-/// Whether a name in [`restore_dir`] is none of raftkv's. An operator may keep backups there, so such a file is never removed.
+/// Whether a name in [`restore_dir`] is none of raftkv's. An operator may keep backups there, so a start and a recovery leave such a file.
 #[must_use]
 pub fn is_foreign_to_restore(name: &str) -> bool {
     let is_own = super::named(name).is_some()

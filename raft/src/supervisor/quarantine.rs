@@ -77,11 +77,9 @@ fn owner(disk: &dyn Disk, folder: &Path) -> Option<(u128, NodeId)> {
 fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> {
     for name in disk.list(dir)? {
         let folder = dir.join(&name);
-        // An operator may have renamed a folder to keep it, for example after a date.
-        let is_named_after =
-            |member: NodeId| name.split('.').next() == Some(&format!("{QUARANTINE_PREFIX}{}", member.0));
         if is_quarantine(&name)
-            && owner(disk, &folder).is_some_and(|(its, member)| its == cluster && is_named_after(member))
+            && owner(disk, &folder)
+                .is_some_and(|(its, member)| its == cluster && datadir::is_quarantine_of(&name, member.0))
         {
             // The identity goes last, so that this continues after a crash.
             for name in datadir::QUARANTINED {

@@ -3,9 +3,9 @@
 //! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
 //! the next restart. Here a request acts once: a marker says that the last start had it, and a start without it removes the marker.
 
+use super::view::is_or_succeeds;
 use crate::core::NodeId;
 use crate::datadir::{RecoveryMarker, RecoveryRequest};
-use crate::lineage::supersedes;
 use crate::mutant;
 
 /// After so many refusals, a forced start is an ordinary one. A person repeats a refused start after stopping the others. But systemd
@@ -27,7 +27,7 @@ pub(crate) fn is_wrong_volume(expected: ExpectedOwner, member: NodeId, cluster: 
     let is_expected = match expected {
         ExpectedOwner::Anybody => true,
         ExpectedOwner::Member(id) => member == id,
-        ExpectedOwner::Cluster(id) => cluster == id || supersedes(cluster, id),
+        ExpectedOwner::Cluster(id) => is_or_succeeds(cluster, id),
     };
     !is_expected && !mutant!("wrong-volume-recovered")
 }

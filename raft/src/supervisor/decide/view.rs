@@ -48,8 +48,13 @@ impl StartOptions {
     }
 
     pub(super) fn allows(&self, cluster: u128) -> bool {
-        self.cluster.is_none_or(|wanted| cluster == wanted || supersedes(cluster, wanted))
+        self.cluster.is_none_or(|wanted| is_or_succeeds(cluster, wanted))
     }
+}
+
+/// Whether `cluster` is the wanted one, or was recovered from it.
+pub(super) fn is_or_succeeds(cluster: u128, wanted: u128) -> bool {
+    cluster == wanted || supersedes(cluster, wanted)
 }
 
 /// Which cluster a member without one bootstraps if none answers.

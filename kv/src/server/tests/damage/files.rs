@@ -4,6 +4,7 @@ use raft::disk::{Disk, SharedDisk};
 use raft::snapshot::{self, restore_dir};
 
 use super::*;
+use crate::command::{Caller, Command, CommandBody};
 use crate::recovery::{self, DataDir, Recovery, RecoveryError};
 use crate::repair::snapshots::from_snapshots;
 use crate::server::{Guard, RecoveryRequest, StartRecovery};
@@ -181,16 +182,31 @@ fn a_recovery_keeps_the_remains_of_lost_values() {
 }
 
 #[test]
-fn a_recovery_links_the_own_values_although_another_survivor_has_a_newer_snapshot() {
+fn a_recovery_takes_the_own_older_snapshot_unless_that_loses_an_entry() {
     run(async {
         let mut members = Members::new(2).await;
+        // Proposed directly, the entry has no copy of the value that it needs.
+        let update = Update { put: Put::new("k1", ""), keep_value: true, keep_lease: false };
+        let body = CommandBody::Operate {
+            stamp: None,
+            caller: Caller::Cluster,
+            operation: Operation::Update(update),
+        };
         client(&members.net, &["client1", "client2"]).put("new", "1").await.unwrap();
+        for at in 0..2 {
+            let _ = members.node(at).raft().propose(Command::encode_body(0, &body)).await;
+        }
         drop(members.node(1).raft().snapshot().await.unwrap());
         members.stop(1).await;
         members.stop(0).await;
         let dirs = [0, 1].map(|at| recovery::StoreDir(members.data_dir(at)));
         let prepared = raft::recovery::Prepared::new(&dirs, &mut |_| {}).unwrap();
         assert!(prepared.rebuilt.is_local() && prepared.plan.is_complete);
+        drop(prepared);
+
+        (0..2).for_each(|at| members.flip(at, &stored(1)));
+        let prepared = raft::recovery::Prepared::new(&dirs, &mut |_| {}).unwrap();
+        assert!(!prepared.rebuilt.is_local() && prepared.plan.skipped.is_empty());
     });
 }
 
