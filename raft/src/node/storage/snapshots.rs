@@ -472,6 +472,7 @@ impl Snapshots {
                 let _ = waiter.send(Ok(file));
                 false
             }
+            None if crate::mutant!("backup-waiter-dropped") => self.begin_for_clients(space),
             None => {
                 self.wanted.push((at_least, waiter));
                 self.begin_for_clients(space)
