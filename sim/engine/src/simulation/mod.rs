@@ -158,11 +158,10 @@ fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scrat
         let is_supported = !(plan.scenario.harsh || plan.scenario.operator) || app.has_harsh_runs();
         assert!(is_supported, "the test of an upgrade has no harsh runs and no operator");
         let simulation = Simulation::new(app, &plan, Trace::new(options.print), scratch);
-        let failure = simulation
-            .run(plan, steps)
-            .await
-            .err()
-            .map(|failure| simulation.with_differences(failure).abridged());
+        let failure =
+            simulation.run(plan, steps).await.err().map(|failure| {
+                simulation.with_first_violation(simulation.with_differences(failure)).abridged()
+            });
         if let Some(failure) = &failure {
             simulation.note_violation(failure);
         }
@@ -254,6 +253,22 @@ impl Simulation {
     fn with_differences(&self, mut failure: Failure) -> Failure {
         if failure.rule == state_hash::RULE {
             failure.detail.extend(self.workload.differences().iter().map(|line| format!("\n  {line}")));
+        }
+        failure
+    }
+
+    /// One bug can break two rules between two checks. The timeline shows the first violation, so the failure must name it too.
+    fn with_first_violation(&self, mut failure: Failure) -> Failure {
+        if let Some(first) = self.context.invariants.broken()
+            && first.rule != failure.rule
+        {
+            let summary = first.detail.lines().next().unwrap_or_default();
+            let line = format!(
+                "\n  this follows an earlier violation, which --why explains: {}: {summary}",
+                first.rule
+            );
+            let end_of_first_line = failure.detail.find('\n').unwrap_or(failure.detail.len());
+            failure.detail.insert_str(end_of_first_line, &line);
         }
         failure
     }
