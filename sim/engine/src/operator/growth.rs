@@ -54,6 +54,11 @@ impl<S: Service> Operator<'_, S> {
         self.wait(READY, || order.iter().any(is_ready)).await?;
 
         let lost = *self.random.pick(&order[..2]);
+        for pod in order.iter().copied().filter(is_ready) {
+            self.context.note(&format!(
+                "p{pod} reports that it is ready, so the cluster must bear the loss of any one volume"
+            ));
+        }
         self.wipe(&[lost]);
         self.pods.start(lost);
         if !self.settles_within(HEAL_NS_MAX).await? {

@@ -79,6 +79,16 @@ impl Ledger {
         format!("it was sent at {seconds:.3} s, and p{pod} of cluster {} acknowledged it", ClusterId(cluster))
     }
 
+    /// Names the acknowledged writes that were sent since this time.
+    pub(super) fn describe_since(&self, since_ns: u64) -> String {
+        let receipts = self.receipts.iter().filter(|(_, receipt)| receipt.sent_ns >= since_ns);
+        let keys: Keys = receipts.map(|(key, _)| *key).collect();
+        match keys.first().zip(keys.last()) {
+            Some((first, last)) => format!("{} acknowledged writes, from k{first} to k{last}", keys.len()),
+            None => "the newest entries".to_owned(),
+        }
+    }
+
     pub(super) fn has_acknowledged(&self, cluster: u128) -> bool {
         self.acknowledged.contains_key(&cluster)
     }

@@ -555,6 +555,7 @@ impl<S: Service> Operator<'_, S> {
         self.pods.start(old);
         self.settle().await?;
         self.pods.stop(lagging);
+        let lags_since_ns = self.context.time.now_ns();
         self.wait_for_leader(&[intact, old]).await?;
         self.pass(3 * PATIENCE_NS).await?;
         self.pods.allow_exit(CONFLICT);
@@ -565,6 +566,7 @@ impl<S: Service> Operator<'_, S> {
             self.pods.stop(intact);
         }
         self.pods.swap_volume(old, Some(copy));
+        let at_stake = self.pods.ledger(|ledger| ledger.describe_since(lags_since_ns));
         [old, lagging].into_iter().for_each(|pod| self.pods.start(pod));
         self.wait_for_leader(&[old, lagging]).await?;
         // After the longer time, the others have more entries, and no log of the common ones.
@@ -583,7 +585,11 @@ impl<S: Service> Operator<'_, S> {
         if self.pods.hold(intact).is_none() {
             return Err(Failure::new(
                 NOTHING_DISCARDED,
-                format!("p{intact} has not stopped for good: {}", self.describe()),
+                format!(
+                    "p{intact} has not stopped for good, although its history differs from the cluster's\n  \
+                     p{lagging} was down and p{old} got an earlier volume, so they went on without {at_stake}\n  {}",
+                    self.describe()
+                ),
             ));
         }
         self.decide().await
