@@ -1,12 +1,12 @@
 //! `raftkv-sim replay`: runs one simulation and prints its timeline.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 
 use super::Ended;
-use crate::cli::runner::{Run, TIMEOUT_SECONDS, case, child, parse_seconds};
+use crate::cli::runner::{Run, SeedOrPlan, TIMEOUT_SECONDS, case, child, parse_seconds};
 use crate::explain::trace::{self, Print};
 use crate::explain::why::Why;
 
@@ -39,6 +39,9 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
     let plan = run.checked_plan()?;
+    for output in [html, history].into_iter().flatten() {
+        refuse_to_overwrite_plan(run, output)?;
+    }
     if let Some(path) = save_plan {
         // Without its planted bug, the plan would pass.
         let mut saved = plan.clone();
@@ -96,4 +99,14 @@ pub fn run(arguments: &Arguments) -> Ended {
         child::Outcome::Violation => 1,
         child::Outcome::Hang | child::Outcome::Harness => 3,
     })
+}
+
+fn refuse_to_overwrite_plan(run: &Run, output: &Path) -> Result<(), String> {
+    if let SeedOrPlan::Plan(plan) = &run.source
+        && let (Ok(plan), Ok(target)) = (plan.canonicalize(), output.canonicalize())
+        && plan == target
+    {
+        return Err(format!("{}: this would overwrite the plan; name another file", output.display()));
+    }
+    Ok(())
 }
