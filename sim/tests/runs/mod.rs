@@ -68,6 +68,8 @@ fn impossible_settings_are_refused() {
     assert!(error_after(|plan| plan.scenario.network.buffer_bytes = 0).contains("buffer_bytes"));
     assert!(error_after(|plan| plan.scenario.raft.heartbeat_ticks = 500).contains("heartbeat_ticks"));
     assert!(error_after(|plan| plan.scenario.clocks[0].drift_ppm = 1_000_000).contains("drift_ppm"));
+    assert!(error_after(|plan| plan.scenario.clocks[0].offset_ns = u64::MAX).contains("offset_ns"));
+    assert!(error_after(|plan| plan.scenario.chaos_ns = u64::MAX).contains("chaos_ns"));
 }
 
 #[test]

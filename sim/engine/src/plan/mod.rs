@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 pub use fault::{
     Blow, Cut, DamagedFile, Fault, Harm, JobWorker, LeaderTrigger, Lost, Part, Step, Target, TriggerEvent,
@@ -44,6 +45,8 @@ pub const FORMAT_WITH_PRIORITIES: u32 = 11;
 /// A clock that is slower stands still.
 const DRIFT_PPM_MAX: u64 = 999_999;
 const DAY_NS: u64 = 86_400_000_000_000;
+/// A century. It leaves a clock room to run and to step without an overflow.
+const OFFSET_NS_MAX: u64 = 36_500 * DAY_NS;
 
 /// A simulated run as data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +166,7 @@ pub enum PlanError {
          or use the build that wrote it"
     )]
     Format { path: String, found: u32 },
-    /// The plan refers to a node or client that its scenario does not have.
+    /// The plan has an impossible value, such as a node or client that its scenario does not have.
     #[error("{path}: {reason}")]
     Content { path: String, reason: String },
 }
@@ -180,7 +183,17 @@ impl Plan {
         if !(FORMAT_MIN..=FORMAT).contains(&format) {
             return Err(PlanError::Format { path: shown, found: format });
         }
-        let plan: Self = serde_json::from_str(&text).map_err(form)?;
+        let plan: Self = match serde_json::from_str(&text) {
+            Ok(plan) => plan,
+            Err(source) if serde_json::from_str(&text).is_ok_and(|json| has_rounded_number(&json)) => {
+                let reason = format!(
+                    "{source}. A tool such as jq 1.6 seems to have rounded the 64-bit numbers, which also changes the seeds. \
+                     Edit the original plan with a tool that keeps them"
+                );
+                return Err(PlanError::Content { path: shown, reason });
+            }
+            Err(source) => return Err(form(source)),
+        };
         plan.check().map_err(|reason| PlanError::Content { path: shown, reason })?;
         Ok(plan)
     }
@@ -213,6 +226,14 @@ impl Plan {
         }
         if self.scenario.clocks.iter().any(|clock| clock.drift_ppm.unsigned_abs() > DRIFT_PPM_MAX) {
             return Err(format!("the drift_ppm of a clock must be within ±{DRIFT_PPM_MAX}"));
+        }
+        if self.scenario.clocks.iter().any(|clock| clock.offset_ns > OFFSET_NS_MAX) {
+            return Err(format!(
+                "the offset_ns of a clock must be at most {OFFSET_NS_MAX}, which is a century"
+            ));
+        }
+        if self.scenario.chaos_ns > DAY_NS {
+            return Err(format!("chaos_ns must be at most {DAY_NS}, which is a day"));
         }
         if self.scenario.network.loss_per_mille >= 1_000 {
             return Err("the network loses every packet: loss_per_mille is 1000 or more".to_owned());
@@ -286,6 +307,16 @@ impl Plan {
             }
         }
         Ok(())
+    }
+}
+
+/// Whether a floating-point number is too large to be an exact integer.
+fn has_rounded_number(json: &Value) -> bool {
+    const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    match json {
+        Value::Array(items) => items.iter().any(has_rounded_number),
+        Value::Object(fields) => fields.values().any(has_rounded_number),
+        _ => json.is_f64() && json.as_f64() > Some(EXACT_MAX),
     }
 }
 
