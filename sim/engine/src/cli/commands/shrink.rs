@@ -43,6 +43,11 @@ pub fn run(arguments: &Arguments) -> Ended {
     {
         return Err(format!("{}: its directory does not exist", path.display()).into());
     }
+    if let Some(path) = output
+        && path.is_dir()
+    {
+        return Err(format!("{}: it is a directory; name a file for the small plan", path.display()).into());
+    }
     // The small plan must name the planted bug that it needs.
     let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
     plan.mutant = mutant.filter(|_| !run.options.ignore_mutant);
