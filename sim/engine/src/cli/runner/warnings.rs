@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{Run, SeedOrPlan};
 use crate::check::coverage;
 use crate::cli::planted;
+use crate::plan::race::Rival;
 use crate::plan::{FORMAT_WITH_ETCD_API, Fault, Plan, ScheduledFault, race};
 use crate::report::Counts;
 use crate::scenario::{Fixed, Leases};
@@ -72,14 +73,33 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
 pub(super) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
     let Ok(plan) = Plan::load(path) else { return };
     for race::Race { step, rivals, .. } in plan.races.iter().filter(|race| !race.rivals.is_empty()) {
-        if !rivals.iter().any(|rival| pairs.contains_key(&race::pair_name(step, *rival))) {
-            eprintln!(
-                "warning: {}: no event has raced with the step {step}, which needs {}",
-                path.display(),
-                race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
-            );
+        if rivals.iter().any(|rival| pairs.contains_key(&race::pair_name(step, *rival))) {
+            continue;
         }
+        let obstacles: Option<Vec<String>> =
+            rivals.iter().map(|rival| obstacle(*rival, step, &plan)).collect();
+        let why = match obstacles {
+            Some(obstacles) => format!("because {}", obstacles.join("; ")),
+            None => format!(
+                "which needs {}. If it was reached, `replay` shows the events that did not complete",
+                race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
+            ),
+        };
+        eprintln!("warning: {}: no event has raced with the step {step}, {why}", path.display());
     }
+}
+
+/// Why an event cannot complete in this plan even if the step is reached.
+fn obstacle(rival: Rival, step: &str, plan: &Plan) -> Option<String> {
+    let nodes_min = match rival {
+        Rival::Install => 3,
+        Rival::Leader | Rival::Members | Rival::Repair => 2,
+        _ => 1,
+    };
+    if plan.scenario.nodes < nodes_min {
+        return Some(format!("{:?} needs {nodes_min} nodes or more", rival.name()));
+    }
+    rival.why_impossible(step).map(|why| format!("{:?} cannot complete: {why}", rival.name()))
 }
 
 /// Whether the plan's seed draws this fault and this `chaos_ns`. A drawn sequence of faults may reach past the end of the chaos.
