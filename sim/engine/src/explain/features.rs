@@ -125,6 +125,12 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
         );
     }
     events.extend(calls.into_iter().flat_map(|calls| calls.events));
+    if failure.detail.contains("panicked at raft/src/core/") {
+        // The core checks its invariants after each input, so the last message is the likely cause.
+        let received = before.last(1, |it| is_involved(it) && matches!(it.fact, Fact::Received(_)));
+        events.extend(received.iter().filter_map(|at| timeline.other_end(*at)));
+        events.extend(received);
+    }
     if is_leaderless(failure) {
         events.extend(failed_elections(timeline, before));
     }
