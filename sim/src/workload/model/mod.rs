@@ -134,6 +134,15 @@ impl Model {
         let mut lines: Vec<_> = differences.collect();
         if lines.is_empty() {
             lines.push("the keys, history, users and alarms of all nodes equal the model's. It cannot see their sessions, leases and times".to_owned());
+            for (node, reader) in self.readers() {
+                let Ok(stats) = reader.stats() else { continue };
+                lines.push(format!(
+                    "after entry {}, n{node} has {} sessions and the cluster time {} ms",
+                    reader.applied().index,
+                    stats.sessions,
+                    reader.cluster_time_ms()
+                ));
+            }
         }
         lines
     }
