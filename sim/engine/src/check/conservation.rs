@@ -113,6 +113,14 @@ pub(crate) struct UsableFiles {
 pub(crate) struct Census {
     copies: BTreeMap<u32, Vec<Copy>>,
     snapshots: BTreeMap<u8, SnapshotFolder>,
+    pub(crate) checkpoints: BTreeMap<u8, Checkpoints>,
+}
+
+/// How many checkpoints a node has finished since its start with this number.
+#[derive(Clone, Copy)]
+pub(crate) struct Checkpoints {
+    pub(crate) start: u32,
+    pub(crate) finished: u64,
 }
 
 /// The newest snapshot of a node, and the highest number of a link.
@@ -188,6 +196,10 @@ pub(crate) struct Conservation {
     destroyed: BTreeSet<u32>,
     /// The values that have been outside of the logs.
     filed: BTreeSet<u32>,
+    /// For a value and a node: the node's checkpoints when the value was last seen in one of its files.
+    filed_at: BTreeMap<(u32, u8), Checkpoints>,
+    /// The values that were in a node's files both before and after the end of a checkpoint, which therefore has them.
+    checkpointed: BTreeSet<u32>,
     /// The values, each with a node that has verified a file with it.
     verified: BTreeSet<(u32, u8)>,
     /// The folder of each node when its newest snapshot was first seen. Later links are those of unfinished snapshots.
@@ -208,6 +220,20 @@ impl Conservation {
             self.filed.extend(copies.iter().any(|copy| copy.kind != Kind::Log).then_some(*id));
             self.verified.extend(copies.iter().filter(|copy| copy.is_verified).map(|copy| (*id, copy.node)));
             self.last_seen.insert(*id, copies.iter().map(|copy| copy.path.clone()).collect());
+            for copy in copies.iter().filter(|copy| copy.kind == Kind::File) {
+                self.observe_file(*id, copy.node, census.checkpoints[&copy.node]);
+            }
+        }
+    }
+
+    fn observe_file(&mut self, id: u32, node: u8, now: Checkpoints) {
+        // A new process may not have removed the unfinished files of the previous one yet.
+        if now.finished == 0 {
+            return;
+        }
+        let earlier = self.filed_at.insert((id, node), now);
+        if earlier.is_some_and(|earlier| earlier.start == now.start && earlier.finished < now.finished) {
+            self.checkpointed.insert(id);
         }
     }
 
@@ -227,6 +253,7 @@ impl Conservation {
         // A start removes the files of an unfinished checkpoint, and reads their values from the log again.
         let was_only_logged = |id: u32| {
             before.of(id).all(|copy| copy.kind == Kind::Log)
+                && !self.checkpointed.contains(&id)
                 && self.verified.range((id, 0)..=(id, u8::MAX)).next().is_none()
                 && after.of(id).next().is_none()
         };

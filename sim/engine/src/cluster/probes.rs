@@ -34,6 +34,8 @@ thread_local! {
     static OTHER_PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8, String)>> = RefCell::default();
     /// The disk space that each node has last asked for.
     static MISSING_BYTES: RefCell<BTreeMap<u8, u64>> = RefCell::default();
+    /// How many checkpoints the newest process of each node has finished.
+    static CHECKPOINTS: RefCell<BTreeMap<u8, u64>> = RefCell::default();
     /// The errors that the nodes have logged, until they are taken.
     static ERRORS: RefCell<Vec<LoggedError>> = RefCell::default();
 }
@@ -53,6 +55,11 @@ pub fn take_errors() -> Vec<LoggedError> {
 /// The `missing_bytes` with which nodes of a harsh run have asked for space, if their checkpoints still wait.
 pub fn take_missing_bytes() -> BTreeMap<u8, u64> {
     MISSING_BYTES.take()
+}
+
+/// How many checkpoints the newest process of a node has finished.
+pub(crate) fn checkpoints_of(node: u8) -> u64 {
+    CHECKPOINTS.with_borrow(|counts| counts.get(&node).copied().unwrap_or(0))
 }
 
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
@@ -85,6 +92,7 @@ fn explains(metadata: &Metadata<'_>) -> bool {
 pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
     raft::ON_COVERAGE_POINT.set(Some(on_coverage_point));
     PROCESSES.with_borrow_mut(|processes| processes.insert(process, (context.clone(), node)));
+    CHECKPOINTS.with_borrow_mut(|counts| counts.remove(&node));
 }
 
 /// Creates a process that is no node of the run's cluster. No fault waits for its steps, but its log messages explain failures.
@@ -159,6 +167,9 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
                         context.ambushes.reached(node, &message);
                         if ["wrote a checkpoint", "opened the store"].contains(&&*message) {
                             MISSING_BYTES.with_borrow_mut(|missing| missing.remove(&node));
+                        }
+                        if message == "wrote a checkpoint" {
+                            CHECKPOINTS.with_borrow_mut(|counts| *counts.entry(node).or_default() += 1);
                         }
                         text.write_str(&message)
                     }

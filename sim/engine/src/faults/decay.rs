@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use clap::ValueEnum as _;
 
 use super::Nemesis;
-use crate::check::conservation::{Census, Kind};
+use crate::check::conservation::{Census, Checkpoints, Kind};
 use crate::cluster::damage::Region;
+use crate::cluster::probes;
 use crate::plan::{Fault, Harm, Part};
 use crate::random::Random;
 
@@ -61,6 +62,8 @@ impl Nemesis {
         for &node in nodes {
             let machine = self.cluster.machine(node);
             census.add(node, machine.disk(), &machine.usable_files(), |before| self.workload.is_put(before));
+            let checkpoints = Checkpoints { start: machine.starts(), finished: probes::checkpoints_of(node) };
+            census.checkpoints.insert(node, checkpoints);
         }
         census
     }
