@@ -28,9 +28,8 @@ use crate::plan::{Operation, Plan};
 /// The size of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size {
+    /// With the races, and the steps of the operator.
     pub faults: usize,
-    pub races: usize,
-    pub operator_steps: usize,
     pub operations: usize,
     /// Machines, including spares.
     pub machines: u8,
@@ -43,9 +42,7 @@ pub struct Size {
 impl Size {
     pub fn of(plan: &Plan) -> Self {
         Self {
-            faults: plan.faults.len(),
-            races: plan.races.len(),
-            operator_steps: plan.operator.len(),
+            faults: plan.faults.len() + plan.races.len() + plan.operator.len(),
             operations: plan.operations.len(),
             machines: plan.scenario.machines(),
             clients: plan.operations.iter().map(|operation| operation.client).collect::<BTreeSet<_>>().len(),
@@ -53,21 +50,15 @@ impl Size {
         }
     }
 
-    /// The number of faults, races, steps of the operator and operations.
+    /// The number of faults and operations.
     pub const fn steps(&self) -> usize {
-        self.faults + self.races + self.operator_steps + self.operations
+        self.faults + self.operations
     }
 }
 
 impl std::fmt::Display for Size {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { faults, races, operator_steps, operations, machines, clients, chaos_ms } = self;
-        if *races > 0 {
-            write!(f, "{races} races, ")?;
-        }
-        if *operator_steps > 0 {
-            write!(f, "{operator_steps} steps of the operator, ")?;
-        }
+        let Self { faults, operations, machines, clients, chaos_ms } = self;
         write!(
             f,
             "{faults} faults, {operations} operations of {clients} clients, {machines} machines, {chaos_ms} ms of chaos"
