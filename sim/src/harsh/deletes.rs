@@ -218,6 +218,21 @@ impl HarshSteps<'_> {
         Ok(())
     }
 
+    /// A line for each member, with the bytes in each of its folders.
+    pub(super) fn disk_usage(&self, members: &BTreeSet<u8>) -> String {
+        let mut lines = String::new();
+        for &node in members {
+            let machine = self.cluster.machine(node);
+            let mut folders = BTreeMap::new();
+            for (path, bytes) in machine.disk().files() {
+                *folders.entry(path.with_file_name("")).or_insert(0) += bytes;
+            }
+            let free_bytes = machine.disk().free_bytes(&data_dir(node)).unwrap_or(0);
+            lines += &format!("\n  n{node} has {free_bytes} bytes free, and these in files: {folders:?}");
+        }
+        lines
+    }
+
     fn draw_neighbour(&self, members: &BTreeSet<u8>, random: &mut Random) -> Neighbour {
         let neighbour = *random.pick(&[Neighbour::Nothing, Neighbour::FillsAll, Neighbour::FillsFollowers]);
         let is_leader_filled = Random::stream(self.context.seed, "a full leader").chance(300);
@@ -423,26 +438,24 @@ impl Filling<'_> {
                 keep_lease: false,
             })
         };
-        let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
-        let mut slow = None;
+        let mut slow = Vec::new();
         if self.has_larger_leader() {
-            let follower = self.enlarge_minority().await?;
-            slow = random.chance(500).then_some(follower);
+            slow = self.enlarge_minority().await?;
+            let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
+            slow.truncate(*random.pick(&[usize::MAX, 1, 0, 0]));
         }
-        // Beside a slow follower, each transaction fits, but not all of them together.
-        let (rounds, keys) = if slow.is_some() { (30, KEYS / 10) } else { (3, KEYS) };
-        if let Some(node) = slow {
-            self.delay(node, "apply", 10 * SECOND);
-        }
+        // Beside slow followers, each transaction fits, but not all of them together.
+        let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (30, KEYS / 10) };
+        slow.iter().for_each(|node| self.delay(*node, "apply", 10 * SECOND));
         for _ in 0..rounds {
-            self.pause(if slow.is_some() { SECOND / 3 } else { SECOND }).await?;
+            self.pause(if slow.is_empty() { SECOND } else { SECOND / 3 }).await?;
             let success = (0..keys).map(update).collect();
             let outcome = self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await;
             let bytes = keys * value.len();
             self.steps.note(&format!("{bytes} bytes of values are written again: {:?}", outcome.map(drop)));
         }
-        if let Some(node) = slow {
-            self.delay(node, "apply", 0);
+        if !slow.is_empty() {
+            slow.iter().for_each(|node| self.delay(*node, "apply", 0));
             self.pause(12 * SECOND).await?;
         }
         Ok(())
@@ -477,8 +490,8 @@ impl Filling<'_> {
         Ok(())
     }
 
-    /// Gives the leader's minority space without end. So it takes writes for as long as one other member reports space. Returns one of those.
-    async fn enlarge_minority(&self) -> Result<u8, Failure> {
+    /// Gives the leader's minority space without end. So it takes writes for as long as one other member reports space. Returns those others.
+    async fn enlarge_minority(&self) -> Result<Vec<u8>, Failure> {
         let leader = self.steps.cluster.leader();
         let mut nodes = Vec::from_iter(self.members.iter().copied());
         nodes.sort_by_key(|node| Some(*node) != leader);
@@ -487,7 +500,7 @@ impl Filling<'_> {
         self.steps.note(&format!("the nodes {minority:?} have large disks"));
         // The members must know the size of their disks first.
         self.pause(2 * SECOND).await?;
-        Ok(others[0])
+        Ok(others.to_vec())
     }
 
     fn delay(&self, node: u8, worker: &'static str, ns: u64) {
@@ -497,7 +510,7 @@ impl Filling<'_> {
     }
 
     async fn fill_beside_slow_follower(&self) -> Result<(), Failure> {
-        let follower = self.enlarge_minority().await?;
+        let follower = self.enlarge_minority().await?[0];
         let worker = *Random::stream(self.steps.context.seed, "a slow worker").pick(&["apply", "wal"]);
         self.delay(follower, worker, 10 * SECOND);
         self.fill().await?;
@@ -578,27 +591,16 @@ impl Filling<'_> {
             self.expect_no_full_log()?;
             if self.steps.context.time.now_ns() >= end_ns {
                 let stuck = self.steps.stuck(what, HEAL_NS_MAX).await;
-                let text = format!("{}\n  the last error: {error}{}", stuck.detail, self.disk_usage());
+                let text = format!(
+                    "{}\n  the last error: {error}{}",
+                    stuck.detail,
+                    self.steps.disk_usage(self.members)
+                );
                 return Err(Failure::new(ROOM, text));
             }
             self.pause(SECOND / 2).await?;
         }
         Ok(())
-    }
-
-    /// A line for each member, with the bytes in each of its folders.
-    fn disk_usage(&self) -> String {
-        let mut lines = String::new();
-        for &node in self.members {
-            let machine = self.steps.cluster.machine(node);
-            let mut folders = BTreeMap::new();
-            for (path, bytes) in machine.disk().files() {
-                *folders.entry(path.with_file_name("")).or_insert(0) += bytes;
-            }
-            let free_bytes = machine.disk().free_bytes(&data_dir(node)).unwrap_or(0);
-            lines += &format!("\n  n{node} has {free_bytes} bytes free, and these in files: {folders:?}");
-        }
-        lines
     }
 
     /// Writes are refused in time, so the logs of a majority always have space. Any one log may have to wait for a moment, because

@@ -222,6 +222,7 @@ impl HarshSteps<'_> {
         self.note(&format!("n{node} has {used_bytes} bytes, which fill 60 % of its disk"));
         self.cluster.machine(node).fill_disk(Some(used_bytes * 2 / 3));
         self.context.ambushes.record(STATE_IS_DISCARDED);
+        let usage = self.disk_usage(&[node].into());
         self.cluster.start(node);
         self.until_right(RULE, || {
             members.iter().find(is_behind).map(|node| format!("n{node} rebuilds its store"))
@@ -229,7 +230,12 @@ impl HarshSteps<'_> {
         .await?;
         // Its value files are still there, so only the rows need space.
         if self.context.ambushes.nodes_at(STATE_IS_DISCARDED).contains(&node) {
-            return Err(Failure::new(RULE, format!("n{node} had to discard its files to rebuild its store")));
+            return Err(Failure::new(
+                RULE,
+                format!(
+                    "n{node} had to discard its files to rebuild its store, although its values were there. At its start:{usage}"
+                ),
+            ));
         }
         Ok(())
     }
