@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::DeleteRangeRequest;
@@ -86,6 +87,8 @@ struct Filling<'a> {
     /// The member with a smaller disk. It fills up first, and falls behind.
     small_member: Option<u8>,
     has_slow_follower: bool,
+    /// The followers that were slow while values were rewritten.
+    slow_in_rewrites: OnceLock<Vec<u8>>,
 }
 
 /// A way to fill or free the disks that needs its own options on the members.
@@ -151,6 +154,7 @@ impl HarshSteps<'_> {
             variant,
             small_member,
             has_slow_follower,
+            slow_in_rewrites: OnceLock::new(),
         };
         if let Some(variant) = variant {
             if variant == Variant::RareSnapshots {
@@ -444,6 +448,7 @@ impl Filling<'_> {
             let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
             slow.truncate(*random.pick(&[usize::MAX, 1, 0, 0]));
         }
+        let slow = self.slow_in_rewrites.get_or_init(|| slow);
         // Beside slow followers, each transaction fits, but not all of them together.
         let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (30, KEYS / 10) };
         slow.iter().for_each(|node| self.delay(*node, "apply", 10 * SECOND));
@@ -616,6 +621,8 @@ impl Filling<'_> {
             ));
         }
         full.retain(|node| Some(*node) != self.small_member);
+        // A slow follower fills up first too: a quorum without it frees space, and goes on with rewrites whose size it cannot know.
+        full.retain(|node| self.slow_in_rewrites.get().is_none_or(|slow| !slow.contains(node)));
         match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
             Some(node) => {
                 let text =
