@@ -87,8 +87,8 @@ struct Filling<'a> {
     /// The member with a smaller disk. It fills up first, and falls behind.
     small_member: Option<u8>,
     has_slow_follower: bool,
-    /// The followers that were slow while values were rewritten.
-    slow_in_rewrites: OnceLock<Vec<u8>>,
+    /// The follower that was slow while values were rewritten, if it was the only one.
+    slow_in_rewrites: OnceLock<u8>,
 }
 
 /// A way to fill or free the disks that needs its own options on the members.
@@ -432,9 +432,6 @@ impl Filling<'_> {
         const KEYS: usize = 100;
         let key = |number| format!("{PREFIX}rewritten/{number}");
         let value = self.value(bytes as usize / KEYS);
-        for number in 0..KEYS {
-            let _ = self.client.put(key(number), value.clone()).await;
-        }
         let update = |number| {
             TxnOperation::Update(Update {
                 put: Put::new(key(number), ""),
@@ -448,12 +445,17 @@ impl Filling<'_> {
             let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
             slow.truncate(*random.pick(&[usize::MAX, 1, 0, 0]));
         }
-        let slow = self.slow_in_rewrites.get_or_init(|| slow);
+        if let [node] = slow[..] {
+            let _ = self.slow_in_rewrites.set(node);
+        }
         // Beside slow followers, each transaction fits, but not all of them together.
-        let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (30, KEYS / 10) };
+        let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (40, KEYS / 10) };
+        for number in 0..keys {
+            let _ = self.client.put(key(number), value.clone()).await;
+        }
         slow.iter().for_each(|node| self.delay(*node, "apply", 10 * SECOND));
         for _ in 0..rounds {
-            self.pause(if slow.is_empty() { SECOND } else { SECOND / 3 }).await?;
+            self.pause(if slow.is_empty() { SECOND } else { SECOND / 4 }).await?;
             let success = (0..keys).map(update).collect();
             let outcome = self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await;
             let bytes = keys * value.len();
@@ -609,7 +611,7 @@ impl Filling<'_> {
     }
 
     /// Writes are refused in time, so the logs of a majority always have space. Any one log may have to wait for a moment, because
-    /// writes go on while the others have just freed space with their snapshots. But only a member with a smaller disk may get so
+    /// writes go on while the others have just freed space with their snapshots. But only a member that fills up first may get so
     /// stuck that it has to discard its state.
     fn expect_no_full_log(&self) -> Result<(), Failure> {
         let ambushes = &self.steps.context.ambushes;
@@ -622,7 +624,7 @@ impl Filling<'_> {
         }
         full.retain(|node| Some(*node) != self.small_member);
         // A slow follower fills up first too: a quorum without it frees space, and goes on with rewrites whose size it cannot know.
-        full.retain(|node| self.slow_in_rewrites.get().is_none_or(|slow| !slow.contains(node)));
+        full.retain(|node| self.slow_in_rewrites.get() != Some(node));
         match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
             Some(node) => {
                 let text =
