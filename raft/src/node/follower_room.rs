@@ -25,7 +25,7 @@ const VALID_TIMEOUTS: u32 = 8;
 const LAST_REPORTS: u32 = 8;
 
 /// Beyond this many for one follower, a rewrite is added to the one before it.
-const REWRITES_MAX: usize = 256;
+const TRACKED_REWRITES_MAX: usize = 256;
 
 /// In a message, so many low bits have [`Room::bytes`], and the others [`Room::unmeasured_entries`].
 const BYTES_BITS: u32 = 38;
@@ -89,6 +89,8 @@ struct Report {
     after: Index,
     ticks_left: u32,
     rewrites: Rewrites,
+    /// About the room that it would have without a backlog.
+    window_bytes: u64,
 }
 
 /// The rewrites that a follower has not measured yet.
@@ -102,7 +104,7 @@ struct Rewrites {
 impl Rewrites {
     fn push(&mut self, index: Index, mut bytes: u64) {
         self.bytes += bytes;
-        if self.entries.len() == REWRITES_MAX
+        if self.entries.len() == TRACKED_REWRITES_MAX
             && let Some((_, earlier_bytes)) = self.entries.pop_back()
         {
             bytes += earlier_bytes;
@@ -123,22 +125,39 @@ pub(super) struct FollowerRooms {
     reports: BTreeMap<NodeId, Report>,
     /// For how long the room has been used up without a break.
     pub(super) exhausted_ticks: u32,
+    /// Whether writes have waited in vain since the last rewrite. Further rewrites do not wait then, because deletes would wait behind them.
+    pub(super) has_waited_in_vain: bool,
 }
 
 impl FollowerRooms {
-    pub(super) fn reported(&mut self, raft: &Raft, from: NodeId, room: Room, timeout_ticks: u32) {
+    pub(super) fn reported(
+        &mut self,
+        raft: &Raft,
+        sizes: &LogSizes,
+        from: NodeId,
+        room: Room,
+        timeout_ticks: u32,
+    ) {
         let Some(after) = raft.matched_by(from) else { return };
-        let mut rewrites = self.reports.remove(&from).map(|report| report.rewrites).unwrap_or_default();
-        let unmeasured_entries =
-            if crate::mutant!("rewrite-forgotten") { 0 } else { room.unmeasured_entries };
-        rewrites.measured(Index(after.0.saturating_sub(unmeasured_entries)));
+        let earlier = self.reports.remove(&from);
+        let measured = Index(after.0.saturating_sub(room.unmeasured_entries));
+        let mut window_bytes = room.bytes + sizes.bytes_between(raft, measured, after);
+        // Without any room, the backlog may be larger than the window.
+        if room.bytes == 0
+            && let Some(earlier) = &earlier
+        {
+            window_bytes = window_bytes.min(earlier.window_bytes);
+        }
+        let mut rewrites = earlier.map(|report| report.rewrites).unwrap_or_default();
+        rewrites.measured(if crate::mutant!("rewrite-forgotten") { after } else { measured });
         let ticks_left = timeout_ticks.saturating_mul(VALID_TIMEOUTS);
-        self.reports.insert(from, Report { room, after, ticks_left, rewrites });
+        self.reports.insert(from, Report { room, after, ticks_left, rewrites, window_bytes });
     }
 
     /// The leader has appended an entry whose rewrite takes this much disk space.
     pub(super) fn appended(&mut self, index: Index, rewrite_disk_bytes: u64) {
         if rewrite_disk_bytes > 0 {
+            self.has_waited_in_vain = false;
             for report in self.reports.values_mut() {
                 report.rewrites.push(index, room_for(rewrite_disk_bytes));
             }
@@ -164,8 +183,12 @@ impl FollowerRooms {
     /// Whether a quorum has ample space, but not without the followers that have no room left for the next proposal. That one rewrites
     /// `rewrite_disk_bytes`. If it is going to be [refused](Self::refusal), nothing waits for it.
     pub(super) fn is_exhausted(&self, raft: &Raft, sizes: &LogSizes, rewrite_disk_bytes: u64) -> bool {
-        let is_refused = self.refusal(raft, rewrite_disk_bytes).is_some();
+        let is_refused = self.refusal(raft, sizes, rewrite_disk_bytes).is_some();
         let next_bytes = if is_refused { 0 } else { room_for(rewrite_disk_bytes) };
+        self.lacks_room_for(raft, sizes, next_bytes)
+    }
+
+    fn lacks_room_for(&self, raft: &Raft, sizes: &LogSizes, next_bytes: u64) -> bool {
         let is_used_up = |id: NodeId, report: &Report| {
             let Some(matched) = raft.matched_by(id) else { return false };
             let after = if report.after == Index::ZERO { matched } else { report.after };
@@ -175,14 +198,16 @@ impl FollowerRooms {
         self.needed_for_quorum(raft, is_used_up).is_some() && !crate::mutant!("slow-follower-ample")
     }
 
-    /// Refuses a rewrite for which a quorum has no room even if it comes alone.
-    pub(super) fn refusal(&self, raft: &Raft, rewrite_disk_bytes: u64) -> Option<Reason> {
+    /// Refuses a rewrite for which a quorum has no room even if it comes alone, or that must not wait.
+    pub(super) fn refusal(&self, raft: &Raft, sizes: &LogSizes, rewrite_disk_bytes: u64) -> Option<Reason> {
         let bytes = room_for(rewrite_disk_bytes);
         if bytes == 0 {
             return None;
         }
-        let full = self.needed_for_quorum(raft, |_, report| bytes >= report.room.bytes)?;
-        Some(Reason::NoSpace { growth: Growth::Grows, full })
+        if let Some(full) = self.needed_for_quorum(raft, |_, report| bytes >= report.window_bytes) {
+            return Some(Reason::NoSpace { growth: Growth::Grows, full });
+        }
+        (self.has_waited_in_vain && self.lacks_room_for(raft, sizes, bytes)).then_some(Reason::Overloaded)
     }
 
     /// The followers that `lacks_room` selects, if a quorum has ample space only with them.
@@ -199,14 +224,14 @@ impl FollowerRooms {
         are_needed.then_some(lacking)
     }
 
-    /// The largest room that a quorum has reported, whether its space is ample or not. Unlimited if no quorum answers.
+    /// The largest window that a quorum has, whether its space is ample or not. Unlimited if no quorum answers.
     pub(super) fn quorum_disk_bytes(&self, raft: &Raft) -> u64 {
         let has_quorum = |bytes: &u64| {
             raft.has_answering_quorum(|id| {
-                self.reports.get(&id).is_none_or(|report| report.room.bytes >= *bytes)
+                self.reports.get(&id).is_none_or(|report| report.window_bytes >= *bytes)
             })
         };
-        let candidates = self.reports.values().map(|report| report.room.bytes).chain([u64::MAX]);
+        let candidates = self.reports.values().map(|report| report.window_bytes).chain([u64::MAX]);
         candidates.filter(has_quorum).max().unwrap_or(u64::MAX).saturating_mul(DISK_BYTES_PER_BYTE)
     }
 }

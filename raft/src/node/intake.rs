@@ -66,6 +66,7 @@ impl<S: StateMachine> EventLoop<S> {
         } else {
             self.rooms.reported(
                 &self.raft,
+                &self.log_sizes,
                 from,
                 Room::from_keep_log(after),
                 self.options.core.election_timeout_ticks,
@@ -112,7 +113,7 @@ impl<S: StateMachine> EventLoop<S> {
                 && let Some(reason) = self.refusal_for_lack_of_room()
             {
                 Err(reason)
-            } else if let Some(reason) = self.rooms.refusal(&self.raft, rewrite_disk_bytes) {
+            } else if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, rewrite_disk_bytes) {
                 Err(reason)
             } else if is_too_large {
                 Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
@@ -175,6 +176,7 @@ impl<S: StateMachine> EventLoop<S> {
         self.rooms.tick(&self.raft, &self.log_sizes, self.window.next_rewrite_disk_bytes());
         self.storage.set_quorum_bytes(self.rooms.quorum_disk_bytes(&self.raft));
         if self.rooms.exhausted_ticks == self.room_patience_ticks() {
+            self.rooms.has_waited_in_vain = true;
             tracing::warn!(
                 "writes are refused until the followers have caught up, because more entries might not fit on their disks"
             );

@@ -86,7 +86,7 @@ impl<R> WriteWindow<R> {
         self.waiting.len()
     }
 
-    /// That of the oldest waiting proposal.
+    /// The disk space for what the oldest waiting proposal writes again.
     pub(super) fn next_rewrite_disk_bytes(&self) -> u64 {
         self.waiting.front().map_or(0, |proposal| proposal.rewrite_disk_bytes)
     }

@@ -9,6 +9,8 @@
 //! Neither frees anything, so they must not use the cleanup reserve. The node counts rewritten values against its followers' room. Responses
 //! are compared with that room here, because a call of etcd's API can go on without its session.
 
+use std::collections::BTreeSet;
+
 use raft::core::{Reason, RoleName};
 use raft::internal::{ReservedSpace, SpareSpace, spare_space};
 
@@ -17,7 +19,7 @@ use crate::server::local::Attached;
 use crate::state_machine::cost::returns_pairs;
 
 /// The disk space for the values that a command writes again. The followers need it too.
-pub(super) fn rewritten_bytes(node: &Attached, body: &CommandBody) -> u64 {
+pub(super) fn rewrite_disk_bytes(node: &Attached, body: &CommandBody) -> u64 {
     let CommandBody::Operate { operation, .. } = body else { return 0 };
     if raft::mutant!("update-unmeasured") { 0 } else { node.reader.bytes_to_rewrite(operation) }
 }
@@ -26,11 +28,11 @@ pub(super) fn rewritten_bytes(node: &Attached, body: &CommandBody) -> u64 {
 pub(super) fn reserve_expansion(
     node: &Attached,
     body: &CommandBody,
-    rewritten_bytes: u64,
+    rewrite_disk_bytes: u64,
 ) -> Result<Option<ReservedSpace>, Reason> {
     let CommandBody::Operate { stamp, operation, .. } = body else { return Ok(None) };
     let response_bytes = if stamp.is_some() { response_bytes(node, operation) } else { 0 };
-    let bytes = rewritten_bytes + response_bytes;
+    let bytes = rewrite_disk_bytes + response_bytes;
     if bytes == 0 || node.leadership.borrow().role != RoleName::Leader {
         return Ok(None);
     }
@@ -40,15 +42,20 @@ pub(super) fn reserve_expansion(
     // The last measurement may not have seen the kept responses. If it has, they count twice, which leaves a margin.
     let left_bytes = unusable_bytes.saturating_add(node.reader.bytes_of_responses());
     match spare.borrow(bytes, left_bytes) {
-        Ok(reserved) => Ok(Some(reserved.using(rewritten_bytes))),
+        Ok(reserved) => Ok(Some(reserved.using(rewrite_disk_bytes))),
         Err(shortage) => {
             tracing::debug!(
                 shortage.missing_bytes,
-                rewritten_bytes,
+                rewrite_disk_bytes,
                 response_bytes,
                 "a command does not fit on the disk"
             );
-            Err(Reason::NoSpace { growth: body.growth(), full: [node.raft.id()].into() })
+            let fits_leader = shortage.missing_bytes <= unusable_bytes.saturating_sub(spare.cleanup_bytes());
+            let mut full = BTreeSet::from([node.raft.id()]);
+            if fits_leader {
+                full = &node.membership.borrow().configuration.voters - &full;
+            }
+            Err(Reason::NoSpace { growth: body.growth(), full })
         }
     }
 }

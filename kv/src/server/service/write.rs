@@ -9,7 +9,7 @@ use kv_client::quorum_check::NO_OP;
 use raft::clock::{self, BoxFuture};
 use raft::core::Reason;
 
-use super::expansion::{reserve_expansion, rewritten_bytes};
+use super::expansion::{reserve_expansion, rewrite_disk_bytes};
 use super::limits::{Budget, InFlight, Limiter, Permit, Reservation};
 use super::parts::Data;
 use super::{Api, Running, Service};
@@ -96,15 +96,15 @@ impl Service {
     ) -> Result<Running, ServerReason> {
         let start = |service: &Self, body: &CommandBody, compressed: &Compressed, copies: Copies, _permit| {
             let node = service.local.ready()?;
-            let rewritten_bytes = rewritten_bytes(node, body);
-            let _space = reserve_expansion(node, body, rewritten_bytes)?;
+            let rewrite_disk_bytes = rewrite_disk_bytes(node, body);
+            let _space = reserve_expansion(node, body, rewrite_disk_bytes)?;
             let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
             Ok(Running::Proposal {
                 proposed: raft::internal::propose_rewriting(
                     &node.raft,
                     payload,
                     body.growth(),
-                    rewritten_bytes,
+                    rewrite_disk_bytes,
                 )?,
                 _permit,
                 _space,

@@ -20,7 +20,7 @@ struct Account {
     spare_bytes: u64,
     cleanup_bytes: u64,
     reserved_bytes: u64,
-    /// What the followers of a quorum have beside their cleanup reserves.
+    /// The disk space behind the write windows of a quorum's followers.
     quorum_bytes: u64,
 }
 
@@ -66,7 +66,7 @@ impl SpareSpace {
         self.lock().quorum_bytes = bytes;
     }
 
-    /// How much more this leader has beside its cleanup reserve than the followers of a quorum.
+    /// How much more this leader has beside its cleanup reserve than the followers of a quorum offer for writes.
     #[must_use]
     pub fn surplus_bytes(&self) -> u64 {
         let account = self.lock();
