@@ -104,11 +104,8 @@ fn room_elsewhere(data_dir: &Path, store_bytes: u64, warn: fn(&str)) -> Option<T
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {
-    let advice = if error.is_lack_of_space() {
-        "; make space, name another survivor first, or give a --temp-dir on another disk"
-    } else {
-        ""
-    };
+    let advice =
+        if error.is_lack_of_space() { "; make space, or give a --temp-dir on another disk" } else { "" };
     Failure::NotDone(format!("{error}{advice}"))
 }
 

@@ -35,7 +35,7 @@ pub trait Host: Sync {
     /// See [`Program::check_permissions`].
     ///
     /// # Errors
-    /// As there.
+    /// The process may not use one of the member's files.
     fn check_permissions(&self) -> io::Result<()> {
         Ok(())
     }

@@ -125,7 +125,7 @@ names! {
     RECOVERY_STORE = "recovery.tmp", "store/{}/", "recovery", Temporary;
     /// At which state of the store sled has panicked in a recovery, and why.
     RECOVERY_FAILED = "recovery.failed", "store/{}", "recovery", Hint;
-    /// A restored or recovered state, until the first start. A start removes only names that raftkv gives its own files. A quarantine takes the whole folder.
+    /// A restored or recovered state, until the first start. A start removes only `*.tmp` and the other names that raftkv uses. The whole folder moves into `removed-ID`, and is deleted with that.
     RESTORE = "restore", "{}/", "recovery", Data;
     /// The members that a restore has named.
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;

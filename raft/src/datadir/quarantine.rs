@@ -16,6 +16,7 @@ pub fn is_quarantine(name: &str) -> bool {
 /// Whether raftkv can have given this name to the folder of `member`. An operator may have renamed it after a date, to keep it.
 pub(crate) fn is_quarantine_of(name: &str, member: u64) -> bool {
     let (stem, number) = name.split_once('.').unwrap_or((name, "1"));
+    // The counter of a name that was taken is small, unlike a date.
     stem == format!("{QUARANTINE_PREFIX}{member}") && number.parse::<u8>().is_ok()
 }
 

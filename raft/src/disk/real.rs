@@ -254,7 +254,7 @@ fn refuses_new_files(_: &Path) -> bool {
     false
 }
 
-/// A new one goes to the owner of the directory. Otherwise `sudo raftkv check` would keep the member from starting.
+/// A new lock file goes to the owner of the directory. Otherwise `sudo raftkv check` would keep the member from starting.
 fn open_lock_file(dir: &Path) -> io::Result<fs::File> {
     let open = |is_new| {
         let mut options = fs::OpenOptions::new();

@@ -9,6 +9,7 @@ use crate::core::{Configuration, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
 use crate::identity;
+use crate::snapshot::backup::is_foreign_to_restore;
 use crate::snapshot::{ChunkReader, NO_CLUSTER, Origin, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
 
@@ -78,7 +79,9 @@ pub(super) fn restore(
                 .try_for_each(|name| remove::file(disk.as_ref(), &dir.join(name), Replacement::NoData))
         })
         .and_then(|()| disk.sync_dir(dir))
-        .and_then(|()| remove::tree(disk.as_ref(), &staging, Replacement::Source))
+        .and_then(|()| {
+            crate::recovery::empty(disk.as_ref(), &staging, Replacement::Source, is_foreign_to_restore)
+        })
         .map_err(at(dir))?;
     let last = decoded.visible_id(label.meta.last);
     stage(disk, &staging, label.meta.last, |out| {

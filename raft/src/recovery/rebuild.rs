@@ -86,8 +86,7 @@ pub(super) fn best<D: Recoverable>(
     progress: Progress<'_>,
 ) -> Result<Rebuilt<D>, D::Error> {
     let mut routes = routes(survivors);
-    if let Some(rebuilt) =
-        local_shortcut(&routes).and_then(|route| follow_if_intact(route, survivors, progress))
+    if let Some(rebuilt) = local_route(&routes).and_then(|route| follow_if_intact(route, survivors, progress))
     {
         return Ok(rebuilt);
     }
@@ -106,7 +105,7 @@ pub(super) fn best<D: Recoverable>(
 
 /// The best route may begin with the snapshot of one survivor, and go on with the log of another. The files of that snapshot must then
 /// be copied, which does not fit on a disk that is half full. Returns a route through the same log from its holder's own snapshot.
-fn local_shortcut(routes: &[Route]) -> Option<&Route> {
+fn local_route(routes: &[Route]) -> Option<&Route> {
     let best = routes.last()?;
     let holder = best.log?;
     if holder == best.owner || crate::mutant!("recovery-copies-values") {
@@ -121,7 +120,7 @@ fn local_shortcut(routes: &[Route]) -> Option<&Route> {
     })
 }
 
-/// The shortcut begins earlier than the best route. So its replay may not fit, or may need an old value that is damaged. Neither
+/// The local route begins earlier than the best route. So its replay may not fit, or may need an old value that is damaged. Neither
 /// is an error, because the best route is tried next.
 fn follow_if_intact<D: Recoverable>(
     route: &Route,

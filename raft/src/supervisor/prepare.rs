@@ -96,6 +96,9 @@ async fn follow_request(
     };
     if found.is_wrong_volume(expected) {
         // The next stages refuse it, as in any other start.
+        if intent.recover.is_some() {
+            tracing::warn!("nothing is recovered, because the data does not match --id or --cluster-id");
+        }
         return Ok(false);
     }
     if intent.recover.is_some_and(|request| found.would_attempt(request)) {

@@ -59,7 +59,7 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// That of the member, if it has a log.
+    /// The member's cluster, if it has a log.
     fn cluster(&self) -> Option<u128> {
         Some(self.member.as_ref()?.cluster.as_ref()?.cluster)
     }
