@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Display;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::DeleteRangeRequest;
@@ -87,8 +86,6 @@ struct Filling<'a> {
     /// The member with a smaller disk. It fills up first, and falls behind.
     small_member: Option<u8>,
     has_slow_follower: bool,
-    /// The follower that was slow while values were rewritten, if it was the only one.
-    slow_in_rewrites: OnceLock<u8>,
 }
 
 /// A way to fill or free the disks that needs its own options on the members.
@@ -118,6 +115,15 @@ impl Variant {
             30..45 => Some(Self::Rewrites),
             45..60 => Some(Self::RareSnapshots),
             60..90 => Some(Self::LastCopy),
+            _ => Self::beside_larger_leader(context),
+        }
+    }
+
+    /// Further runs, in which the leader has space without end.
+    fn beside_larger_leader(context: &RunContext) -> Option<Self> {
+        match Random::stream(context.seed, "old values").below(1_000) {
+            970..980 => Some(Self::OldValues),
+            980.. => Some(Self::Rewrites),
             _ => None,
         }
     }
@@ -154,7 +160,6 @@ impl HarshSteps<'_> {
             variant,
             small_member,
             has_slow_follower,
-            slow_in_rewrites: OnceLock::new(),
         };
         if let Some(variant) = variant {
             if variant == Variant::RareSnapshots {
@@ -329,7 +334,7 @@ impl Filling<'_> {
     }
 
     fn has_larger_leader(&self) -> bool {
-        self.members.len() >= 3 && Random::stream(self.steps.context.seed, "a larger leader").chance(600)
+        self.members.len() >= 3 && Variant::beside_larger_leader(&self.steps.context).is_some()
     }
 
     /// Whether the small member must return while a client sends commands.
@@ -444,9 +449,6 @@ impl Filling<'_> {
             slow = self.enlarge_minority().await?;
             let mut random = Random::stream(self.steps.context.seed, "rewrites beside a slow follower");
             slow.truncate(*random.pick(&[usize::MAX, 1, 0, 0]));
-        }
-        if let [node] = slow[..] {
-            let _ = self.slow_in_rewrites.set(node);
         }
         // Beside slow followers, each transaction fits, but not all of them together.
         let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (40, KEYS / 10) };
@@ -611,7 +613,7 @@ impl Filling<'_> {
     }
 
     /// Writes are refused in time, so the logs of a majority always have space. Any one log may have to wait for a moment, because
-    /// writes go on while the others have just freed space with their snapshots. But only a member that fills up first may get so
+    /// writes go on while the others have just freed space with their snapshots. But only a member with a smaller disk may get so
     /// stuck that it has to discard its state.
     fn expect_no_full_log(&self) -> Result<(), Failure> {
         let ambushes = &self.steps.context.ambushes;
@@ -623,8 +625,10 @@ impl Filling<'_> {
             ));
         }
         full.retain(|node| Some(*node) != self.small_member);
-        // A slow follower fills up first too: a quorum without it frees space, and goes on with rewrites whose size it cannot know.
-        full.retain(|node| self.slow_in_rewrites.get() != Some(node));
+        if self.has_larger_leader() {
+            // All followers have smaller disks, and the leader goes on with the fastest ones.
+            return Ok(());
+        }
         match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
             Some(node) => {
                 let text =
