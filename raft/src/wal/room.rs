@@ -38,8 +38,12 @@ impl Wal {
 
     /// Call this before one [`append`](Self::append) of a hard state and at most this entry, or before
     /// [`record_loss`](Self::record_loss).
-    pub(crate) fn make_room(&mut self, entry: Option<&Entry>) -> Result<(), NoRoom> {
-        let record_bytes = format::HARD_STATE_BYTES + entry.map_or(MARKER_BYTES, format::entry_bytes);
+    pub(crate) fn make_room(&mut self, has_hard_state: bool, entry: Option<&Entry>) -> Result<(), NoRoom> {
+        let mut record_bytes = format::HARD_STATE_BYTES + entry.map_or(MARKER_BYTES, format::entry_bytes);
+        // The hard state may open a group with a marker. The next record then asks for the space of that marker again.
+        if has_hard_state && !crate::mutant!("vote-marker-unplanned") {
+            record_bytes += MARKER_BYTES;
+        }
         let truncates = entry.is_some_and(|entry| entry.index <= self.last().index);
         if !truncates && self.tail.has_space(record_bytes) {
             return Ok(());
@@ -103,4 +107,32 @@ impl Wal {
 /// What a segment has before its records.
 fn head_bytes(configuration: Option<&(Index, Configuration)>) -> u64 {
     HEADER_BYTES + Attached::encode(configuration).0.len() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::core::{HardState, NodeId, Term};
+    use crate::disk::RealDisk;
+    use crate::wal::{WalIdentity, WalOptions};
+
+    #[test]
+    fn no_append_begins_a_segment_that_was_not_allocated() {
+        let identity = WalIdentity { cluster: 1, member: NodeId(1), incarnation: 1 };
+        let options = WalOptions { segment_bytes: 2_048, recycled_max: 0 };
+        for bytes in (1_500..2_000).step_by(MARKER_BYTES as usize) {
+            let dir = tempfile::tempdir().unwrap();
+            let mut wal = Wal::create(Arc::new(RealDisk), dir.path(), identity, options).unwrap();
+            wal.append(Some(HardState { term: Term(1), voted_for: None }), &[]).unwrap();
+            wal.sync().unwrap();
+            let entry =
+                Entry { term: Term(2), index: Index(1), payload: Payload::Command(vec![0; bytes].into()) };
+            wal.make_room(true, Some(&entry)).unwrap();
+            let is_allocated = wal.folder.prepared_bytes() > 0;
+            wal.append(Some(HardState { term: Term(2), voted_for: None }), &[entry]).unwrap();
+            assert!(wal.segments.len() <= 1 + usize::from(is_allocated), "{bytes}");
+        }
+    }
 }

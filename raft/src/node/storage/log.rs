@@ -282,7 +282,9 @@ impl Shared {
             write.restart = None;
         }
         for at in 0..write.entries.len() {
-            if let Err(no_room) = self.make_room(|wal| wal.make_room(write.entries.get(at))) {
+            if let Err(no_room) =
+                self.make_room(|wal| wal.make_room(write.hard_state.is_some(), write.entries.get(at)))
+            {
                 write.entries.drain(..at);
                 return Err(no_room);
             }
@@ -290,7 +292,7 @@ impl Shared {
         }
         write.entries.clear();
         if write.hard_state.is_some() || write.lost.is_some() {
-            self.make_room(|wal| wal.make_room(None))?;
+            self.make_room(|wal| wal.make_room(write.hard_state.is_some(), None))?;
             self.wal.append(write.hard_state, &[])?;
         }
         if let Some(last) = write.lost {
