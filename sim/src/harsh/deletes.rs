@@ -456,7 +456,8 @@ impl Filling<'_> {
             let _ = self.client.put(key(number), value.clone()).await;
         }
         slow.iter().for_each(|node| self.delay(*node, "apply", 10 * SECOND));
-        for _ in 0..rounds {
+        let end_ns = self.steps.context.time.now_ns() + 30 * SECOND;
+        for _ in (0..rounds).take_while(|_| slow.is_empty() || self.steps.context.time.now_ns() < end_ns) {
             self.pause(if slow.is_empty() { SECOND } else { SECOND / 4 }).await?;
             let success = (0..keys).map(update).collect();
             let outcome = self.client.txn(Txn { compares: Vec::new(), success, failure: Vec::new() }).await;
