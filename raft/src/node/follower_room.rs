@@ -189,6 +189,11 @@ impl FollowerRooms {
     }
 
     fn lacks_room_for(&self, raft: &Raft, sizes: &LogSizes, next_bytes: u64) -> bool {
+        // A new leader has no reports yet. Each follower sends one before it first answers a heartbeat.
+        let awaits_answers = || raft.has_space_to_grow() && !raft.has_ample_quorum(|_| true);
+        if next_bytes > 0 && awaits_answers() && !crate::mutant!("rewrite-before-reports") {
+            return true;
+        }
         let is_used_up = |id: NodeId, report: &Report| {
             let Some(matched) = raft.matched_by(id) else { return false };
             let after = if report.after == Index::ZERO { matched } else { report.after };
@@ -243,6 +248,37 @@ fn room_for(rewrite_disk_bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::{Message, Space};
+    use crate::node::testing::booted;
+
+    #[test]
+    fn a_rewrite_waits_until_a_new_leader_knows_the_room() {
+        let from_n2 = |term, body| Message { from: NodeId(2), to: NodeId(1), term: Term(term), body };
+        let mut raft = booted(&[], 0);
+        raft.campaign();
+        raft.step(from_n2(1, MessageBody::PreVoteResponse { next_term: Term(2), granted: true })).unwrap();
+        let number = raft.ready().number;
+        raft.persisted(number);
+        raft.step(from_n2(2, MessageBody::VoteResponse { granted: true })).unwrap();
+        let mut rooms = FollowerRooms::default();
+        let sizes = LogSizes::default();
+        assert!(rooms.is_exhausted(&raft, &sizes, 800) && !rooms.is_exhausted(&raft, &sizes, 0));
+
+        while !raft.ready().messages.iter().any(|it| matches!(it.body, MessageBody::Heartbeat { .. })) {
+            raft.tick();
+        }
+        rooms.reported(&raft, &sizes, NodeId(2), Room { bytes: 1_000, unmeasured_entries: 0 }, 10);
+        let answer = MessageBody::HeartbeatResponse {
+            round: 1,
+            leased: false,
+            space: Space::Ample,
+            damaged: false,
+            state_behind: false,
+        };
+        raft.step(from_n2(2, answer)).unwrap();
+        assert!(!rooms.is_exhausted(&raft, &sizes, 800) && rooms.refusal(&raft, &sizes, 800).is_none());
+        assert!(matches!(rooms.refusal(&raft, &sizes, 9_000), Some(Reason::NoSpace { .. })));
+    }
 
     #[test]
     fn the_parts_of_a_room_do_not_overflow_into_each_other() {
