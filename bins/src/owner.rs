@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use raft::datadir::{self, LOST_AND_FOUND};
+use raft::internal::is_operators_file;
 use rustix::fs::{Access, AtFlags, CWD, Dir, Mode, OFlags, accessat, open, openat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -47,7 +48,13 @@ pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
             return Err(denied(&path, dir));
         }
         let entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
-        let is_own = |entry: &DirEntry| entry.file_name() != LOST_AND_FOUND && !entry.path().is_symlink();
+        let is_own = |entry: &DirEntry| {
+            let name = entry.file_name();
+            // An operator may keep backups among the snapshots.
+            let is_backup =
+                path == dir.join(datadir::SNAPSHOTS) && is_operators_file(&name.to_string_lossy());
+            name != LOST_AND_FOUND && !is_backup && !entry.path().is_symlink()
+        };
         paths.extend(entries.filter(is_own).map(|entry| entry.path()));
     }
     Ok(())
@@ -62,6 +69,16 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// A command that only reads a member's files still locks them. If root created the lock file for that, the member could not start.
+pub(crate) fn create_lock_for_owner(dir: &Path) {
+    let Ok(identity) = dir.join(datadir::IDENTITY).metadata() else { return };
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    if let Ok(file) = open(dir.join(datadir::LOCK), flags, Mode::RUSR | Mode::WUSR) {
+        // Other users than root may not do this, and need not.
+        let _ = fchown(&file, Some(identity.uid()), Some(identity.gid()));
+    }
 }
 
 fn denied(path: &Path, dir: &Path) -> Failure {
@@ -178,7 +195,8 @@ mod tests {
         assert_eq!(user("folder/file"), user("."));
         assert_eq!(user(LOST_AND_FOUND), geteuid().as_raw());
 
-        raft::disk::Disk::lock_dir(&raft::disk::RealDisk, dir.path()).unwrap();
+        std::fs::rename(dir.path().join("folder/file"), dir.path().join(datadir::IDENTITY)).unwrap();
+        create_lock_for_owner(dir.path());
         assert_eq!(user(datadir::LOCK), user("."));
 
         let other = tempfile::NamedTempFile::new().unwrap();

@@ -15,7 +15,7 @@ pub use crate::node::start::owner::is_foreign_store;
 pub use crate::node::storage::spare_space::{ReservedSpace, Shortage, SpareSpace};
 pub use crate::outdated_log::{OutdatedLog, find_outdated_log, inspect_member_log};
 pub use crate::recovery::plan::loses_log_end;
-pub use crate::snapshot::backup::is_foreign_to_restore;
+pub use crate::snapshot::backup::is_operators_file;
 pub use crate::steps::*;
 pub use crate::supervisor::VoterTarget;
 pub use crate::wal::inspect::damaged_trailer;

@@ -57,7 +57,9 @@ pub(crate) fn throttled(show: impl Fn(fmt::Arguments<'_>)) -> impl FnMut(fmt::Ar
 pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
     let found = std::fs::metadata(dir);
     found.map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))?;
-    crate::owner::expect_readable(dir)
+    crate::owner::expect_readable(dir)?;
+    crate::owner::create_lock_for_owner(dir);
+    Ok(())
 }
 
 /// The data directory for a recovery, and the directory of its temporary store if that is elsewhere. With small values, a disk that

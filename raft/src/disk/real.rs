@@ -201,7 +201,12 @@ impl Disk for RealDisk {
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
-        let file = open_lock_file(path)?;
+        let file = fs::OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(FILE_MODE)
+            .open(path.join(LOCK_FILE))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(
@@ -252,24 +257,6 @@ fn refuses_new_files(dir: &Path) -> bool {
 #[cfg(not(target_os = "linux"))]
 fn refuses_new_files(_: &Path) -> bool {
     false
-}
-
-/// A new lock file goes to the owner of the directory. Otherwise `sudo raftkv check` would keep the member from starting.
-fn open_lock_file(dir: &Path) -> io::Result<fs::File> {
-    let open = |is_new| {
-        let mut options = fs::OpenOptions::new();
-        options.create(true).create_new(is_new).truncate(false).write(true).mode(FILE_MODE);
-        options.open(dir.join(LOCK_FILE))
-    };
-    let Ok(file) = open(true) else {
-        return open(false).map_err(|error| match error.kind() {
-            kind @ io::ErrorKind::PermissionDenied => io::Error::new(kind, format!("{LOCK_FILE}: {error}")),
-            _ => error,
-        });
-    };
-    // Only root may do this.
-    let _ = std::os::unix::fs::fchown(&file, Some(dir.metadata()?.uid()), None);
-    Ok(file)
 }
 
 #[cfg(test)]

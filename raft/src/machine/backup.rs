@@ -9,7 +9,7 @@ use crate::core::{Configuration, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
 use crate::identity;
-use crate::snapshot::backup::is_foreign_to_restore;
+use crate::snapshot::backup::is_operators_file;
 use crate::snapshot::{ChunkReader, NO_CLUSTER, Origin, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
 
@@ -80,7 +80,7 @@ pub(super) fn restore(
         })
         .and_then(|()| disk.sync_dir(dir))
         .and_then(|()| {
-            crate::recovery::empty(disk.as_ref(), &staging, Replacement::Source, is_foreign_to_restore)
+            crate::recovery::empty(disk.as_ref(), &staging, Replacement::Source, is_operators_file)
         })
         .map_err(at(dir))?;
     let last = decoded.visible_id(label.meta.last);

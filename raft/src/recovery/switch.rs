@@ -12,7 +12,7 @@ use crate::disk::Disk;
 use crate::disk::remove::{self, Replacement};
 use crate::identity::{self, ClusterRecord, Identity};
 use crate::lineage;
-use crate::snapshot::backup::is_foreign_to_restore;
+use crate::snapshot::backup::is_operators_file;
 use crate::snapshot::{self, Origin, restore_dir, verify_backup};
 
 /// Returns the id of the new cluster.
@@ -28,7 +28,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     }
     // There, a restored backup waits for the first start. The old member would only remove it.
     let staging = restore_dir(dir.path());
-    empty(&**dir.disk(), &staging, Replacement::Source, is_foreign_to_restore).map_err(failed(dir))?;
+    empty(&**dir.disk(), &staging, Replacement::Source, is_operators_file).map_err(failed(dir))?;
     let origin = write(&rebuilt, dir, &staging)?;
     let known = rebuilt.configurations.iter().rev().find_map(|it| it.nodes.get(member));
     let known = known.or(survivor.record.members.get(member)).cloned().unwrap_or_default();

@@ -159,11 +159,12 @@ pub fn restore_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(datadir::RESTORE)
 }
 
-/// Whether a name in [`restore_dir`] is none of raftkv's. An operator may keep backups there, so a start and a recovery leave such a file.
+/// Whether a name in [`restore_dir`] or among the snapshots is none of raftkv's. An operator may keep backups there, so a start and a recovery leave such a file.
 #[must_use]
-pub fn is_foreign_to_restore(name: &str) -> bool {
+pub fn is_operators_file(name: &str) -> bool {
     let is_own = super::named(name).is_some()
         || name.ends_with(datadir::SNAPSHOT_STAGED_SUFFIX)
+        || name.ends_with(datadir::SNAPSHOT_WRONG_SUFFIX)
         || [datadir::LINKS, datadir::RESTORED_MEMBERS].contains(&name);
     !is_own && !crate::mutant!("kept-backup-removed")
 }

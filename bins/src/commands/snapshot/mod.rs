@@ -254,10 +254,10 @@ pub(crate) fn restore_whole(file: &BackupFile, dir: &Path) -> Result<Backup, Fai
     restored.map(|(backup, _)| backup).map_err(|error| Failure::NotDone(error.to_string()))
 }
 
-/// The lock of a data directory covers only the backup. This one, on the folder itself, keeps a second command from changing the named
+/// The lock of a data directory covers only the backup. This one, on its folder `restore`, keeps a second command from changing the named
 /// members beside it. Some file systems cannot lock a folder.
 fn exclude_other_restores(dir: &Path) -> Result<Option<std::fs::File>, Failure> {
-    let Ok(folder) = std::fs::File::open(dir) else { return Ok(None) };
+    let Ok(folder) = std::fs::File::open(raft::snapshot::restore_dir(dir)) else { return Ok(None) };
     match folder.try_lock() {
         Err(std::fs::TryLockError::WouldBlock) => {
             Err(Failure::NotDone(BackupError::InUse { path: dir.to_owned() }.to_string()))
@@ -281,7 +281,7 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     for dir in &dirs {
         let _for_owner = ForOwner::new(dir);
         if members.is_some() {
-            disk.create_dir_all(dir).map_err(at(dir))?;
+            disk.create_dir_all(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?;
         }
         let _lock = exclude_other_restores(dir)?;
         backup::check_data_dir(&disk, dir).map_err(definite)?;

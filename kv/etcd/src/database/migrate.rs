@@ -102,7 +102,7 @@ pub fn migrate(
 pub fn discard(disk: &SharedDisk, data_dir: &Path) -> Result<(), BackupError> {
     let dir = restore_dir(data_dir);
     let removed =
-        raft::recovery::empty(&**disk, &dir, Replacement::Source, raft::internal::is_foreign_to_restore);
+        raft::recovery::empty(&**disk, &dir, Replacement::Source, raft::internal::is_operators_file);
     // It stays if it has other files.
     let _ = remove::empty_dir(&**disk, &dir);
     removed.map_err(|source| BackupError::Directory { path: data_dir.to_owned(), source })

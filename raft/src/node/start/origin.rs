@@ -20,7 +20,7 @@ use crate::core::{HardState, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, SharedDisk};
 use crate::identity::{ClusterRecord, Identity};
-use crate::snapshot::backup::is_foreign_to_restore;
+use crate::snapshot::backup::is_operators_file;
 use crate::snapshot::{self, NO_CLUSTER, Origin, SnapshotDir, restore_dir};
 use crate::wal::{Wal, WalError, WalIdentity};
 
@@ -106,7 +106,7 @@ pub(crate) fn clear(disk: &dyn Disk, data_dir: &Path) -> Result<(), StartError> 
     if !disk.exists(&dir).map_err(at)? {
         return Ok(());
     }
-    for name in disk.list(&dir).map_err(at)?.iter().filter(|name| !is_foreign_to_restore(name)) {
+    for name in disk.list(&dir).map_err(at)?.iter().filter(|name| !is_operators_file(name)) {
         remove::tree(disk, &dir.join(name), Replacement::Snapshot).map_err(at)?;
     }
     Ok(())
