@@ -189,8 +189,25 @@ impl Supervisor {
                 );
                 return self.voter_target.set(0);
             }
-            clock::sleep(&*self.clock, PAUSE).await;
+            // The member is ready from the moment that the target is met. A script may change the members right then.
+            tokio::select! {
+                biased;
+                () = clock::sleep(&*self.clock, PAUSE) => {}
+                () = has_redundancy(raft) => {}
+            }
         }
+    }
+}
+
+/// Returns when the member is one of at least three voters.
+async fn has_redundancy<R: Send + 'static>(raft: &RaftHandle<R>) {
+    let is_met = |it: &Membership| {
+        let voters = &it.configuration.voters;
+        it.committed && voters.contains(&raft.id()) && voters.len() >= REDUNDANT_VOTERS
+    };
+    let has_stopped = raft.membership().wait_for(is_met).await.is_err();
+    if has_stopped {
+        std::future::pending().await
     }
 }
 
