@@ -451,7 +451,7 @@ impl Filling<'_> {
             slow.truncate(*random.pick(&[usize::MAX, 1, 0, 0]));
         }
         // Beside slow followers, each transaction fits, but not all of them together.
-        let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (40, KEYS / 10) };
+        let (rounds, keys) = if slow.is_empty() { (3, KEYS) } else { (12, KEYS * 2 / 5) };
         for number in 0..keys {
             let _ = self.client.put(key(number), value.clone()).await;
         }
