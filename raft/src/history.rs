@@ -79,6 +79,11 @@ impl Outline {
         Self(Vec::new())
     }
 
+    /// Whether this member has committed entries beyond the other's last one. The empty outline of release 0.2.0 shows nothing.
+    pub(crate) fn is_longer_than(&self, other: &Self) -> bool {
+        self.0.last().zip(other.0.last()).is_some_and(|(ours, its)| ours.id.index > its.id.index)
+    }
+
     /// Whether the two members have committed different entries.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {

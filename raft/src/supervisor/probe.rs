@@ -115,6 +115,15 @@ impl Supervisor {
                 at(self.dir.location())(io::Error::other(why))
             })?;
             peer.has_other_history = fingerprints.contradicts(&peer.outline);
+            // A cluster that has forgotten this member's writes may look like their beginning, until it has committed more.
+            let is_unproven = !peer.has_other_history && fingerprints.is_longer_than(&peer.outline);
+            if is_unproven && !crate::mutant!("shorter-history-removes") {
+                tracing::warn!(
+                    "{} says that this member was removed, but has committed less than it; the files stay until the histories can be compared",
+                    peer.address
+                );
+                peer.says_removed = false;
+            }
         }
         Ok(())
     }
