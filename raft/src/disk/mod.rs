@@ -225,7 +225,9 @@ pub fn remove_tree(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     }
     let Err(error) = disk.remove_file(path) else { return Ok(()) };
     // The error for a directory differs between systems.
-    for name in disk.list(path).map_err(|_| error)? {
+    let cause =
+        |listing: io::Error| if listing.kind() == io::ErrorKind::PermissionDenied { listing } else { error };
+    for name in disk.list(path).map_err(cause)? {
         remove_tree(disk, &path.join(name))?;
     }
     disk.remove_dir(path)

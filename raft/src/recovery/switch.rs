@@ -65,7 +65,17 @@ pub fn finish(dir: &impl Recoverable) -> Result<bool, RecoveryError> {
         return Ok(false);
     }
     let _lock = lock(dir)?;
-    dir.remove_temporary_files().map_err(failed(dir))?;
+    match dir.remove_temporary_files() {
+        // An interrupted command of root has left them. They only take space.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            tracing::warn!(
+                "cannot remove {} in {}: {error}; delete it as its owner",
+                datadir::RECOVERY_STORE,
+                dir.path().display()
+            );
+        }
+        removed => removed.map_err(failed(dir))?,
+    }
     if !is_due()? {
         return Ok(false);
     }
