@@ -173,6 +173,7 @@ impl FollowerRooms {
             report.ticks_left -= 1;
             report.ticks_left > 0
         });
+        self.has_waited_in_vain &= !self.reports.is_empty();
         self.exhausted_ticks = if self.is_exhausted(raft, sizes, rewrite_disk_bytes) {
             self.exhausted_ticks.saturating_add(1)
         } else {
@@ -181,7 +182,7 @@ impl FollowerRooms {
     }
 
     /// Whether a quorum has ample space, but not without the followers that have no room left for the next proposal. That one rewrites
-    /// `rewrite_disk_bytes`. If it is going to be [refused](Self::refusal), nothing waits for it.
+    /// `rewrite_disk_bytes`. If it is going to be [refused](Self::refusal), nothing waits for it. A rewrite also waits until a quorum answers.
     pub(super) fn is_exhausted(&self, raft: &Raft, sizes: &LogSizes, rewrite_disk_bytes: u64) -> bool {
         let is_refused = self.refusal(raft, sizes, rewrite_disk_bytes).is_some();
         let next_bytes = if is_refused { 0 } else { room_for(rewrite_disk_bytes) };
@@ -252,7 +253,7 @@ mod tests {
     use crate::node::testing::booted;
 
     #[test]
-    fn a_rewrite_waits_until_a_new_leader_knows_the_room() {
+    fn a_rewrite_waits_for_reports_and_counts_until_it_is_measured() {
         let from_n2 = |term, body| Message { from: NodeId(2), to: NodeId(1), term: Term(term), body };
         let mut raft = booted(&[], 0);
         raft.campaign();
@@ -278,6 +279,13 @@ mod tests {
         raft.step(from_n2(2, answer)).unwrap();
         assert!(!rooms.is_exhausted(&raft, &sizes, 800) && rooms.refusal(&raft, &sizes, 800).is_none());
         assert!(matches!(rooms.refusal(&raft, &sizes, 9_000), Some(Reason::NoSpace { .. })));
+
+        rooms.appended(Index(1), 7_500);
+        raft.step(from_n2(2, MessageBody::AppendAccepted { matched: Index(1) })).unwrap();
+        for (unmeasured_entries, waits) in [(1, true), (0, false)] {
+            rooms.reported(&raft, &sizes, NodeId(2), Room { bytes: 1_000, unmeasured_entries }, 10);
+            assert_eq!(rooms.is_exhausted(&raft, &sizes, 800), waits);
+        }
     }
 
     #[test]

@@ -66,12 +66,12 @@ pub fn finish(dir: &impl Recoverable) -> Result<bool, RecoveryError> {
     }
     let _lock = lock(dir)?;
     match dir.remove_temporary_files() {
-        // An interrupted command of root has left them. They only take space.
+        // An interrupted command of root has left them. An ordinary start does not use them.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::warn!(
                 "cannot remove {} in {}: {error}; delete it as its owner",
                 datadir::RECOVERY_STORE,
-                dir.path().display()
+                dir.path().join(datadir::STORE).display()
             );
         }
         removed => removed.map_err(failed(dir))?,

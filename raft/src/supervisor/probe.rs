@@ -115,11 +115,13 @@ impl Supervisor {
                 at(self.dir.location())(io::Error::other(why))
             })?;
             peer.has_other_history = fingerprints.contradicts(&peer.outline);
-            // A cluster that has forgotten this member's writes may look like their beginning, until it has committed more.
+            // The history of a cluster that has forgotten this member's writes may still look like a prefix of this member's. So does
+            // that of a peer that only lags. Neither shows that the cluster has the writes.
             let is_unproven = !peer.has_other_history && fingerprints.is_longer_than(&peer.outline);
             if is_unproven && !crate::mutant!("shorter-history-removes") {
                 tracing::warn!(
-                    "{} says that this member was removed, but has committed less than it; the files stay until the histories can be compared",
+                    "{} says that this member was removed, but has committed less, so that does not count yet. If this lasts, the \
+                     cluster may lack writes of this member: stop it, and compare them with `raftkv conflict`",
                     peer.address
                 );
                 peer.says_removed = false;
