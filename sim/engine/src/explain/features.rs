@@ -123,6 +123,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
                 is_about(it) && (it.source == Source::Simulation || is_involved(it))
             }),
         );
+        events.extend(before.last(EVENTS_MAX / 2, |it| is_about(it) && Some(it.source) == named));
     }
     events.extend(calls.into_iter().flat_map(|calls| calls.events));
     if failure.detail.contains("panicked at raft/src/core/") {

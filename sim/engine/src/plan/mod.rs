@@ -232,8 +232,8 @@ impl Plan {
                 "the offset_ns of a clock must be at most {OFFSET_NS_MAX}, which is a century"
             ));
         }
-        if self.scenario.chaos_ns > DAY_NS {
-            return Err(format!("chaos_ns must be at most {DAY_NS}, which is a day"));
+        if self.scenario.chaos_ns.max(self.scenario.raft.tick_ns) > DAY_NS {
+            return Err(format!("chaos_ns and tick_ns must be at most {DAY_NS}, which is a day"));
         }
         if self.scenario.network.loss_per_mille >= 1_000 {
             return Err("the network loses every packet: loss_per_mille is 1000 or more".to_owned());

@@ -88,7 +88,9 @@ pub fn run(arguments: &Arguments) -> Ended {
         && failure.is_none()
         && !run.options.ignore_mutant
     {
-        println!("\nthe planted bug {mutant:?} has not shown: the plan needs another seed, or is stale");
+        println!(
+            "\nthe planted bug {mutant:?} has not shown: the plan needs another seed, or is stale. `mutants --saved` tries other seeds"
+        );
     }
     match &failure {
         None => println!("\npassed"),
