@@ -73,11 +73,12 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
 
 /// A command that only reads a member's files still locks them. If root created the lock file for that, the member could not start.
 pub(crate) fn create_lock_for_owner(dir: &Path) {
-    let Ok(identity) = dir.join(datadir::IDENTITY).metadata() else { return };
+    let found = [datadir::IDENTITY, datadir::RESTORE].iter().find_map(|name| dir.join(name).metadata().ok());
+    let Some(owner) = found else { return };
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     if let Ok(file) = open(dir.join(datadir::LOCK), flags, Mode::RUSR | Mode::WUSR) {
         // Other users than root may not do this, and need not.
-        let _ = fchown(&file, Some(identity.uid()), Some(identity.gid()));
+        let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
     }
 }
 

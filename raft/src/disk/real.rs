@@ -206,7 +206,13 @@ impl Disk for RealDisk {
             .truncate(false)
             .write(true)
             .mode(FILE_MODE)
-            .open(path.join(LOCK_FILE))?;
+            .open(path.join(LOCK_FILE))
+            .map_err(|error| match error.kind() {
+                kind @ io::ErrorKind::PermissionDenied => {
+                    io::Error::new(kind, format!("{LOCK_FILE}: {error}"))
+                }
+                _ => error,
+            })?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(

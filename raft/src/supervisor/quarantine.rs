@@ -48,7 +48,16 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.sync_dir(dir)?;
     let owner = owner(disk, &begun);
     if let Some((cluster, _)) = owner {
-        remove_earlier(disk, dir, cluster)?;
+        match remove_earlier(disk, dir, cluster) {
+            // Root may have put something there. It only takes space.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::warn!(
+                    "cannot remove all of an earlier folder removed-* in {}: {error}",
+                    dir.display()
+                );
+            }
+            removed => removed?,
+        }
     }
     let name = format!("{QUARANTINE_PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
     let folder = unused(disk, dir, &name)?;

@@ -283,13 +283,14 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
         if members.is_some() {
             disk.create_dir_all(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?;
         }
-        let _lock = exclude_other_restores(dir)?;
+        let lock = exclude_other_restores(dir)?;
         backup::check_data_dir(&disk, dir).map_err(definite)?;
-        RestoredMembers::remove_unfinished(dir).map_err(at(dir))?;
+        // Without the folder there were no named members, and any that appear are another command's.
+        let remove_unfinished =
+            || if lock.is_some() { RestoredMembers::remove_unfinished(dir) } else { Ok(()) };
+        remove_unfinished().map_err(at(dir))?;
         members.iter().try_for_each(|members| members.store(dir)).map_err(at(dir))?;
-        found = Some(
-            restore_into(dir, &file, args).inspect_err(|_| _ = RestoredMembers::remove_unfinished(dir))?,
-        );
+        found = Some(restore_into(dir, &file, args).inspect_err(|_| _ = remove_unfinished())?);
     }
     let Some(found) = found else { return Err(Failure::NotDone("nothing to restore into".to_owned())) };
     if is_copy(&file, &found) {
