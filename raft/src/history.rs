@@ -48,7 +48,7 @@ const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     id: LogId,
-    /// That of its command, if it is a sample.
+    /// That of its command, if it is a sample. Any other entry counts as an empty command.
     checksum: Option<u32>,
 }
 
@@ -255,9 +255,13 @@ impl History {
             let is_new_term = entry.term != state.head.term;
             state.advance(entry.log_id());
             start = if is_new_term { state.term_start() } else { start };
-            if let (Payload::Command(command), Some(start)) = (&entry.payload, start)
-                && SAMPLES.contains(&entry.index.0.saturating_sub(start.0))
-            {
+            if start.is_some_and(|start| SAMPLES.contains(&entry.index.0.saturating_sub(start.0))) {
+                // The other history may have a command where this one changes the members.
+                let command: &[u8] = match &entry.payload {
+                    Payload::Command(command) => command,
+                    _ if crate::mutant!("changes-unsampled") => continue,
+                    _ => &[],
+                };
                 state.mark(entry.log_id(), Some(crc32c::crc32c(command)));
             }
         }
@@ -347,6 +351,18 @@ mod tests {
 
     proptest! {
         #[test]
+    fn a_change_of_members_differs_from_a_command_of_the_same_term() {
+        let outline = |payload| {
+            let entry = |index, payload| Entry { term: crate::core::Term(1), index: Index(index), payload };
+            let history = History::default();
+            history.extend(&[entry(1, Payload::Command("first".into())), entry(2, payload)]);
+            history.outline()
+        };
+        let change = outline(Payload::Configuration(crate::core::Configuration::default()));
+        assert!(change.contradicts(&outline(Payload::Command("put".into()))) && !change.contradicts(&change));
+    }
+
+    #[test]
         fn outlines_differ_exactly_if_the_terms_of_an_entry_do(a in terms(), b in terms()) {
             let expected = a.iter().zip(&b).any(|(a, b)| a != b);
             prop_assert_eq!(differ(&of(&log(&a, "x")), &of(&log(&b, "x"))), expected);
