@@ -349,11 +349,10 @@ mod tests {
         })
     }
 
-    proptest! {
-        #[test]
+    #[test]
     fn a_change_of_members_differs_from_a_command_of_the_same_term() {
         let outline = |payload| {
-            let entry = |index, payload| Entry { term: crate::core::Term(1), index: Index(index), payload };
+            let entry = |index, payload| Entry { term: Term(1), index: Index(index), payload };
             let history = History::default();
             history.extend(&[entry(1, Payload::Command("first".into())), entry(2, payload)]);
             history.outline()
@@ -362,7 +361,8 @@ mod tests {
         assert!(change.contradicts(&outline(Payload::Command("put".into()))) && !change.contradicts(&change));
     }
 
-    #[test]
+    proptest! {
+        #[test]
         fn outlines_differ_exactly_if_the_terms_of_an_entry_do(a in terms(), b in terms()) {
             let expected = a.iter().zip(&b).any(|(a, b)| a != b);
             prop_assert_eq!(differ(&of(&log(&a, "x")), &of(&log(&b, "x"))), expected);
