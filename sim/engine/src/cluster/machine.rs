@@ -539,7 +539,11 @@ impl Machine {
     }
 
     fn options(&self, context: &RunContext) -> NodeOptions {
-        options::of_node(context, self.node, start_seed(context.seed, "node", self.node, self.starts))
+        let mut options =
+            options::of_node(context, self.node, start_seed(context.seed, "node", self.node, self.starts));
+        // The only founder lists nobody else. Without its disk, only its operator can tell it that the cluster exists.
+        options.join |= self.state == MachineState::Wiped && context.scenario.nodes == 1;
+        options
     }
 
     fn environment(&self, context: &RunContext, signals: &mpsc::UnboundedSender<Signal>) -> Environment {
