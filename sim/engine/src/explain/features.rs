@@ -33,7 +33,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 13] = [
+const NOTES: [(&str, &[&str]); 14] = [
     (
         "lease",
         &[
@@ -58,6 +58,7 @@ const NOTES: [(&str, &[&str]); 13] = [
         "space",
         &["compacted the history", "removed compacted history", "replaced value files", "wrote a checkpoint"],
     ),
+    ("right", &["Change("]),
     ("compact", &["compacted the history"]),
     ("completeness", &["uses the configuration"]),
     ("elected", &["committed "]),
