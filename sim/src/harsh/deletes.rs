@@ -119,7 +119,7 @@ impl Variant {
         }
     }
 
-    /// Further runs, in which the leader has space without end.
+    /// Further runs, in which the leader has space without end. It is the same draw as in [`Self::of`], with other ranges.
     fn beside_larger_leader(context: &RunContext) -> Option<Self> {
         match Random::stream(context.seed, "old values").below(1_000) {
             970..980 => Some(Self::OldValues),
@@ -432,7 +432,8 @@ impl Filling<'_> {
         (0..bytes).map(|_| random.below(256) as u8).collect()
     }
 
-    /// Puts values of this total size, and then updates all of them at once, keeping the values. Any of it may be refused.
+    /// Puts values of up to this total size, and then updates all of them at once, keeping the values. Any of it may be refused.
+    /// Beside a larger leader, all, one or none of the other members are slow meanwhile.
     async fn rewrite_values(&self, bytes: u64) -> Result<(), Failure> {
         const KEYS: usize = 100;
         let key = |number| format!("{PREFIX}rewritten/{number}");
@@ -627,7 +628,7 @@ impl Filling<'_> {
         }
         full.retain(|node| Some(*node) != self.small_member);
         if self.has_larger_leader() {
-            // All followers have smaller disks, and the leader goes on with the fastest ones.
+            // Only the smaller disks can fill up, and any of them may be first: the leader goes on with the fastest.
             return Ok(());
         }
         match full.intersection(&ambushes.nodes_at(STATE_IS_DISCARDED)).next() {
