@@ -101,7 +101,8 @@ impl<'a> Quotas<'a> {
     /// The keys are too long, or there are too many watches.
     pub fn watch_permit(self, range: &KeyRange, more_bytes: usize) -> Result<WatchPermit, ServerReason> {
         self.service.local.options.requests.check_read(range)?;
-        let _count = self.shares().map(|shares| shares.watches.take(1)).transpose()?;
+        let count = if raft::mutant!("watch-counts-as-request") { WATCHES_PER_REQUEST } else { 1 };
+        let _count = self.shares().map(|shares| shares.watches.take(count as u64)).transpose()?;
         let _memory = self.account().take(Pool::Watches, WATCH_BYTES + range_bytes(range) + more_bytes)?;
         Ok(WatchPermit { _count, _memory })
     }

@@ -43,6 +43,8 @@ pub(super) struct State {
     /// What each watch stream still waits for then, by the number of its errand.
     pub(super) waiting: BTreeMap<u32, String>,
     pub(super) lasting_streams: u32,
+    /// How many watch streams each client has open to each node.
+    pub(super) open_streams: BTreeMap<(u16, u8), usize>,
     pub(super) backups: u32,
     /// Whether a lease may have been granted that would not expire soon.
     pub(super) has_long_leases: bool,

@@ -139,9 +139,13 @@ pub(super) async fn run(mut errand: Errand) -> Option<()> {
             (WatchClient::new(errand.channel().with("hasleader", &needs_leader)), errand.process());
         let call = client.watch(stream::poll_fn(move |cx| sent.poll_recv(cx)));
         if let Some(responses) = errand.call("Watch", call).await {
+            let connection = (errand.client, errand.node);
             let mut stream = Stream::new(&mut errand, process, requests);
             watches.drain(..).for_each(|watch| stream.create(watch));
-            watches = stream.follow(responses, end_ns).await?;
+            *stream.errand.shared.state.lock().open_streams.entry(connection).or_default() += 1;
+            let unfinished = stream.follow(responses, end_ns).await;
+            *errand.shared.state.lock().open_streams.entry(connection).or_default() -= 1;
+            watches = unfinished?;
         }
         errand.move_on().await;
     }
@@ -380,6 +384,14 @@ impl<'a> Stream<'a> {
         Ok(Some(response))
     }
 
+    /// The errands of one client share a connection. Returns whether their streams can have as many watches as a refusal says.
+    fn is_connection_full(&self, reason: &str) -> bool {
+        let Some((start, _)) = reason.split_once(" watches on this connection") else { return false };
+        let limit = start.rsplit(' ').next().and_then(|number| number.parse::<usize>().ok());
+        let streams = self.errand.shared.state.lock().open_streams[&(self.errand.client, self.errand.node)];
+        limit.is_some_and(|limit| streams > 1 && streams * WATCHES_MAX >= limit)
+    }
+
     fn created(&mut self, response: &WatchResponse) -> Result<(), String> {
         let (id, at, reason) = (response.watch_id, revision(response.header), &response.cancel_reason);
         let mut watch = self.creating.pop_front().ok_or_else(|| format!("nobody asked for watch {id}"))?;
@@ -387,7 +399,10 @@ impl<'a> Stream<'a> {
         if response.canceled {
             let is_duplicate =
                 wanted_id != 0 && self.watches.contains_key(&wanted_id) && reason.contains("duplicate");
-            let is_explained = is_duplicate || reason.ends_with("no leader") || is_about_users(reason);
+            let is_explained = is_duplicate
+                || reason.ends_with("no leader")
+                || is_about_users(reason)
+                || self.is_connection_full(reason);
             return is_explained
                 .then_some(())
                 .ok_or_else(|| format!("{:?} is refused: {reason}", watch.request));
