@@ -5,7 +5,7 @@
 //!
 //! So each member keeps a few [marks](Mark) of each term in the file `history`, and sends them before its other messages. Terms never
 //! decrease along a log (§3.3), so marks of one history are in order. Two leaders may even have had the same term. The checksums of
-//! some early commands of that term then differ.
+//! some early entries of that term then differ.
 //!
 //! A member takes no messages from a *stranger*, whose marks contradict its own. It stops if the other voters are no majority.
 
@@ -48,7 +48,7 @@ const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     id: LogId,
-    /// That of its command, if it is a sample. Any other entry counts as an empty command.
+    /// Only samples have one: the CRC of the command, or of no bytes for another payload.
     checksum: Option<u32>,
 }
 

@@ -173,7 +173,10 @@ impl FollowerRooms {
             report.ticks_left -= 1;
             report.ticks_left > 0
         });
-        self.has_waited_in_vain &= !self.reports.is_empty();
+        // A node that no longer leads has no reports. In its next term, rewrites may wait again.
+        if self.reports.is_empty() {
+            self.has_waited_in_vain = false;
+        }
         self.exhausted_ticks = if self.is_exhausted(raft, sizes, rewrite_disk_bytes) {
             self.exhausted_ticks.saturating_add(1)
         } else {

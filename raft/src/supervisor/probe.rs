@@ -121,7 +121,7 @@ impl Supervisor {
             if is_unproven && !crate::mutant!("shorter-history-removes") {
                 tracing::warn!(
                     "{} says that this member was removed, but has committed less, so that does not count yet. If this lasts, the \
-                     cluster may lack writes of this member: stop it, and compare them with `raftkv conflict`",
+                     cluster may lack writes of this member: stop this member, and compare its directory with the cluster by `raftkv conflict`",
                     peer.address
                 );
                 peer.says_removed = false;

@@ -48,16 +48,7 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.sync_dir(dir)?;
     let owner = owner(disk, &begun);
     if let Some((cluster, _)) = owner {
-        match remove_earlier(disk, dir, cluster) {
-            // Root may have put something there. It only takes space.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                tracing::warn!(
-                    "cannot remove all of an earlier folder removed-* in {}: {error}",
-                    dir.display()
-                );
-            }
-            removed => removed?,
-        }
+        remove_earlier(disk, dir, cluster)?;
     }
     let name = format!("{QUARANTINE_PREFIX}{}", owner.map_or(0, |(_, member)| member.0));
     let folder = unused(disk, dir, &name)?;
@@ -90,15 +81,25 @@ fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> 
             && owner(disk, &folder)
                 .is_some_and(|(its, member)| its == cluster && datadir::is_quarantine_of(&name, member.0))
         {
-            // The identity goes last, so that this continues after a crash.
-            for name in datadir::QUARANTINED {
-                remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
-                disk.sync_dir(&folder)?;
+            match remove_folder(disk, &folder) {
+                // Root may have put something there. It only takes space.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    tracing::warn!("cannot remove all of {}: {error}", folder.display());
+                }
+                removed => removed?,
             }
-            remove::tree(disk, &folder, Replacement::Cluster)?;
         }
     }
     Ok(())
+}
+
+/// The identity goes last, so that this continues after a crash.
+fn remove_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
+    for name in datadir::QUARANTINED {
+        remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
+        disk.sync_dir(folder)?;
+    }
+    remove::tree(disk, folder, Replacement::Cluster)
 }
 
 fn failure(dir: &Path, source: io::Error) -> StartError {
