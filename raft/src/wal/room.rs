@@ -122,7 +122,7 @@ mod tests {
     fn no_append_begins_a_segment_that_was_not_allocated() {
         let identity = WalIdentity { cluster: 1, member: NodeId(1), incarnation: 1 };
         let options = WalOptions { segment_bytes: 2_048, recycled_max: 0 };
-        for bytes in (1_500..2_000).step_by(MARKER_BYTES as usize) {
+        for bytes in (0..2_000).step_by(MARKER_BYTES as usize) {
             let dir = tempfile::tempdir().unwrap();
             let mut wal = Wal::create(Arc::new(RealDisk), dir.path(), identity, options).unwrap();
             wal.append(Some(HardState { term: Term(1), voted_for: None }), &[]).unwrap();
