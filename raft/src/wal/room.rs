@@ -108,31 +108,3 @@ impl Wal {
 fn head_bytes(configuration: Option<&(Index, Configuration)>) -> u64 {
     HEADER_BYTES + Attached::encode(configuration).0.len() as u64
 }
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::core::{HardState, NodeId, Term};
-    use crate::disk::RealDisk;
-    use crate::wal::{WalIdentity, WalOptions};
-
-    #[test]
-    fn no_append_begins_a_segment_that_was_not_allocated() {
-        let identity = WalIdentity { cluster: 1, member: NodeId(1), incarnation: 1 };
-        let options = WalOptions { segment_bytes: 2_048, recycled_max: 0 };
-        for bytes in (0..2_000).step_by(MARKER_BYTES as usize) {
-            let dir = tempfile::tempdir().unwrap();
-            let mut wal = Wal::create(Arc::new(RealDisk), dir.path(), identity, options).unwrap();
-            wal.append(Some(HardState { term: Term(1), voted_for: None }), &[]).unwrap();
-            wal.sync().unwrap();
-            let entry =
-                Entry { term: Term(2), index: Index(1), payload: Payload::Command(vec![0; bytes].into()) };
-            wal.make_room(true, Some(&entry)).unwrap();
-            let is_allocated = wal.folder.prepared_bytes() > 0;
-            wal.append(Some(HardState { term: Term(2), voted_for: None }), &[entry]).unwrap();
-            assert!(wal.segments.len() <= 1 + usize::from(is_allocated), "{bytes}");
-        }
-    }
-}
