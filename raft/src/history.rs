@@ -20,7 +20,7 @@ use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{decode_body, encode_frame, first_frame};
-use crate::core::{Entry, Index, LogId, NodeId, Payload};
+use crate::core::{Entry, Index, LogId, NodeId, Payload, Term};
 use crate::datadir;
 use crate::disk::{Disk, OpenMode};
 
@@ -48,7 +48,7 @@ const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     id: LogId,
-    /// Only samples have one: the CRC of the command, or of no bytes for another payload.
+    /// Only samples have one. See [`checksum`].
     checksum: Option<u32>,
 }
 
@@ -60,6 +60,25 @@ impl Mark {
             || (a.index >= b.index && a.term < b.term)
             || (a.index == b.index && differs && !crate::mutant!("history-unsampled"))
     }
+}
+
+/// The CRC of a command, or of the members' ids in a configuration. Addresses are left out, because a member may override them.
+/// All releases must compute the same, or their members become strangers.
+fn checksum(payload: &Payload) -> u32 {
+    match payload {
+        Payload::Command(command) => crc32c::crc32c(command),
+        Payload::Configuration(configuration) if !crate::mutant!("changes-alike") => {
+            let sets = [&configuration.voters, &configuration.voters_outgoing, &configuration.learners];
+            let words = sets.into_iter().flat_map(|ids| ids.iter().map(|id| id.0).chain([ids.len() as u64]));
+            words.fold(0, |crc, word| crc32c::crc32c_append(crc, &word.to_le_bytes()))
+        }
+        _ => 0,
+    }
+}
+
+/// Whether this entry is a sample of the term that begins at `term_start`.
+fn is_sample(index: Index, term_start: Option<Index>) -> bool {
+    term_start.is_some_and(|start| SAMPLES.contains(&index.0.saturating_sub(start.0)))
 }
 
 /// The marks of one member at one time.
@@ -225,7 +244,7 @@ impl History {
     }
 
     /// Reads the file, or else its copy. Without either, the outline is empty.
-    fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
+    pub(crate) fn load(disk: &dyn Disk, dir: &Path, incarnation: u64) -> Self {
         let mut marks = read(disk, &dir.join(HISTORY_FILE), incarnation);
         if marks.is_none() && !crate::mutant!("outline-uncopied") {
             marks = read(disk, &dir.join(HISTORY_COPY_FILE), incarnation);
@@ -255,14 +274,35 @@ impl History {
             let is_new_term = entry.term != state.head.term;
             state.advance(entry.log_id());
             start = if is_new_term { state.term_start() } else { start };
-            if start.is_some_and(|start| SAMPLES.contains(&entry.index.0.saturating_sub(start.0))) {
-                // The other history may have a command where this one changes the members.
-                let command: &[u8] = match &entry.payload {
-                    Payload::Command(command) => command,
-                    _ if crate::mutant!("changes-unsampled") => continue,
-                    _ => &[],
-                };
-                state.mark(entry.log_id(), Some(crc32c::crc32c(command)));
+            let is_skipped =
+                crate::mutant!("changes-unsampled") && !matches!(entry.payload, Payload::Command(_));
+            if is_sample(entry.index, start) && !is_skipped {
+                state.mark(entry.log_id(), Some(checksum(&entry.payload)));
+            }
+        }
+    }
+
+    /// Takes the missing marks up to `committed` from the log, which begins after `log_start`. The file is written only now and then,
+    /// so a member may have stopped without the samples of its last term. Only samples are `read`, and unreadable ones are left out.
+    pub(crate) fn complete_from_log(
+        &self,
+        committed: LogId,
+        log_start: Index,
+        term_at: impl Fn(Index) -> Option<Term>,
+        mut read: impl FnMut(Index) -> Option<Entry>,
+    ) {
+        // Only a log that has this entry is known to have the committed ones before it (Log Matching, §3.5).
+        if term_at(committed.index) != Some(committed.term) || crate::mutant!("outline-incomplete") {
+            return;
+        }
+        let mut state = self.lock();
+        for index in (state.head.index.max(log_start).0 + 1..=committed.index.0).map(Index) {
+            let Some(term) = term_at(index) else { continue };
+            state.advance(LogId { term, index });
+            if is_sample(index, state.term_start())
+                && let Some(entry) = read(index)
+            {
+                state.mark(entry.log_id(), Some(checksum(&entry.payload)));
             }
         }
     }
@@ -318,7 +358,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::core::Term;
+    use crate::core::Configuration;
     use crate::disk::RealDisk;
 
     /// Entries from their terms, which all have this command.
@@ -350,14 +390,16 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_members_differs_from_a_command_of_the_same_term() {
+    fn a_change_of_members_differs_from_other_entries_of_the_same_term() {
         let outline = |payload| {
             let entry = |index, payload| Entry { term: Term(1), index: Index(index), payload };
             let history = History::default();
             history.extend(&[entry(1, Payload::Command("first".into())), entry(2, payload)]);
             history.outline()
         };
-        let change = outline(Payload::Configuration(crate::core::Configuration::default()));
+        let [change, other] =
+            [1, 2].map(|id| outline(Payload::Configuration(Configuration::of_voters([NodeId(id)]))));
+        assert!(change.contradicts(&other));
         assert!(change.contradicts(&outline(Payload::Command("put".into()))) && !change.contradicts(&change));
     }
 
@@ -366,6 +408,15 @@ mod tests {
         fn outlines_differ_exactly_if_the_terms_of_an_entry_do(a in terms(), b in terms()) {
             let expected = a.iter().zip(&b).any(|(a, b)| a != b);
             prop_assert_eq!(differ(&of(&log(&a, "x")), &of(&log(&b, "x"))), expected);
+        }
+
+        #[test]
+        fn the_log_has_the_marks_that_were_not_stored(terms in terms(), stored in 0..40_usize) {
+            let entries = log(&terms, "x");
+            let history = of(&entries[..stored % entries.len()]);
+            let read = |index: Index| entries.get(index.0 as usize - 1).cloned();
+            history.complete_from_log(entries.last().unwrap().log_id(), Index::ZERO, |index| Some(read(index)?.term), read);
+            prop_assert_eq!(history.outline(), of(&entries).outline());
         }
 
         #[test]

@@ -7,7 +7,7 @@ use crate::history::History;
 pub(crate) struct Conflicts {
     pub(super) history: History,
     pub(super) incarnation: u64,
-    /// The version of the history that was stored last, and the ticks since then.
+    /// The version of the history that was stored last, and the ticks since then. The file at the start has version 0.
     pub(super) stored: (u64, u32),
     pub(super) inherited: Inherited,
     /// Whether the node is about to stop.
@@ -16,7 +16,7 @@ pub(crate) struct Conflicts {
 
 impl Conflicts {
     pub(crate) fn new(history: History, incarnation: u64, inherited: Inherited) -> Self {
-        Self { stored: (history.version(), 0), history, incarnation, inherited, is_held: false }
+        Self { stored: (0, 0), history, incarnation, inherited, is_held: false }
     }
 }
 

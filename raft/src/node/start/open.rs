@@ -188,8 +188,23 @@ pub(super) fn open_storage<S: StateMachine>(
         opened.replace_log(open_log(stored, true)?, &formed);
     }
     log_loss(&opened.recovered);
-    opened.history.jump_to(opened.machine.applied().last);
+    complete_history(&opened);
     Ok(opened)
+}
+
+/// The node applies no entry again that its state has, so their marks come from the log.
+fn complete_history<S: StateMachine>(opened: &Opened<S>) {
+    let applied = opened.machine.applied().last;
+    let log = &opened.recovered;
+    let last = opened.wal.stats().last.index;
+    let mut reader = opened.wal.reader();
+    opened.history.complete_from_log(
+        applied,
+        log.start.index,
+        |index| if index <= last { log.terms.at(index) } else { None },
+        |index| reader.read(index.prev(), index, 0).ok()??.pop(),
+    );
+    opened.history.jump_to(applied);
 }
 
 /// Opens the snapshots and the state machine. At the first start, creates the log before the state machine.
