@@ -129,7 +129,13 @@ impl Prober {
                     let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
                     return Ok((ProbedPeer { has_leader, parent, last, outline, ..peer }, context));
                 }
-                _ if is_last => return Ok((ProbedPeer { is_old: true, ..peer }, context)),
+                _ if is_last => {
+                    // Without an outline, its word on a removal is believed unchecked. So it must not just have stopped.
+                    if peer.says_removed {
+                        self.identify(address).await?;
+                    }
+                    return Ok((ProbedPeer { is_old: true, ..peer }, context));
+                }
                 _ => is_last = true,
             }
         }

@@ -26,6 +26,9 @@ const LISTEN_FAILURES_MAX: u32 = 4;
 /// How often a halted member probes again before it ends. The other side may have been emptied, and started at the same time.
 const HALTED_ROUNDS_MAX: u32 = 12;
 
+/// Each round of a member that awaits the proof of its removal reads its whole log, so it pauses this much longer.
+const PROOF_PAUSE: Duration = Duration::from_secs(2);
+
 impl Supervisor {
     /// Starts a node with `start`, which may be called and cancelled several times. The id and the other members follow from the data
     /// directory, the list and the cluster. Of the members in `options`, only the node's own entry counts.
@@ -146,6 +149,10 @@ impl Discovery<'_> {
                 }
                 match step {
                     Step::SetAside => continue,
+                    Step::AwaitProof => {
+                        self.log(&self.waits_for(&step, &view));
+                        clock::sleep(&*supervisor.clock, PROOF_PAUSE).await;
+                    }
                     Step::Restore => self.restore().await?,
                     _ if responder.is_some() => self.log(&self.waits_for(&step, &view)),
                     _ => match self.responder(&view).await {
@@ -317,6 +324,10 @@ impl Discovery<'_> {
         match step {
             Step::Exit => self.unlisted().to_string(),
             Step::Wait(why) => format!("{why}{silent}"),
+            Step::AwaitProof => String::from(
+                "waiting for the members that have removed this one, because they have committed less. If this lasts, the cluster \
+                 may lack writes of this member: stop this member, and compare its directory with the cluster by `raftkv conflict`",
+            ),
             _ if view.own == LocalState::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => {
                 String::from(
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \

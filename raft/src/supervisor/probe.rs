@@ -115,17 +115,7 @@ impl Supervisor {
                 at(self.dir.location())(io::Error::other(why))
             })?;
             peer.has_other_history = fingerprints.contradicts(&peer.outline);
-            // The history of a cluster that has forgotten this member's writes may still look like a prefix of this member's. So does
-            // that of a peer that only lags. Neither shows that the cluster has the writes.
-            let is_unproven = !peer.has_other_history && fingerprints.is_longer_than(&peer.outline);
-            if is_unproven && !crate::mutant!("shorter-history-removes") {
-                tracing::warn!(
-                    "{} says that this member was removed, but has committed less, so that does not count yet. If this lasts, the \
-                     cluster may lack writes of this member: stop this member, and compare its directory with the cluster by `raftkv conflict`",
-                    peer.address
-                );
-                peer.says_removed = false;
-            }
+            peer.has_committed_less = fingerprints.is_longer_than(&peer.outline);
         }
         Ok(())
     }

@@ -187,6 +187,17 @@ mod tests {
     }
 
     #[test]
+    fn a_member_waits_until_those_who_removed_it_have_committed_as_much() {
+        let level = ProbedPeer { says_removed: true, ..ProbedPeer::new(String::new(), NodeId(2), Some(7)) };
+        let behind = ProbedPeer { has_committed_less: true, ..level.clone() };
+        for phase in [Phase::Starting, Phase::Left { is_removed: false }] {
+            let own = MemberState { cluster: 7, has_run: true, phase, ..MemberState::default() };
+            assert_eq!(step(own.clone(), std::slice::from_ref(&behind)), Step::AwaitProof);
+            assert_eq!(step(own, &[behind.clone(), level.clone()]), Step::SetAside);
+        }
+    }
+
+    #[test]
     fn without_self_healing_a_removed_member_ends_and_moves_no_file() {
         let (options, list) = StartOptions::without_names(&["b".to_owned()]);
         let peer = ProbedPeer { says_removed: true, ..ProbedPeer::new("b".to_owned(), NodeId(2), Some(7)) };

@@ -49,6 +49,8 @@ pub enum Step {
         /// Whether another member was told to recover too. It then starts as usual: that one must keep seeing it.
         is_shared: bool,
     },
+    /// It waits without a node and with its files in place, while those who say that it is removed have committed less.
+    AwaitProof,
 }
 
 /// Why an empty member neither bootstraps a cluster nor joins one.

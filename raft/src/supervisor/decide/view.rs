@@ -225,6 +225,8 @@ pub struct ProbedPeer {
     pub outline: Outline,
     /// Whether that contradicts what the member that probes has committed.
     pub has_other_history: bool,
+    /// Whether it says *removed*, and its committed entries end before those of the member that probes.
+    pub(crate) has_committed_less: bool,
     /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
     pub contains_own: bool,
     /// Whether its cluster has begun with the backup of the node that probes, and has no member at that node's address.
@@ -254,6 +256,7 @@ impl ProbedPeer {
             says_removed: false,
             outline: Outline::empty(),
             has_other_history: false,
+            has_committed_less: false,
             contains_own: false,
             is_recovering: false,
             has_begun_with_own_backup: false,

@@ -32,10 +32,12 @@ impl LifeCycle {
 /// cluster a recovery has replaced, ends.
 fn without_healing(step: Step, own: &MemberState) -> Step {
     match step {
-        Step::SetAside | Step::Serve if matches!(own.phase, Phase::Left { .. }) => Step::Exit,
+        Step::SetAside | Step::Serve | Step::AwaitProof if matches!(own.phase, Phase::Left { .. }) => {
+            Step::Exit
+        }
         Step::SetAside if own.halt().is_some() => Step::Stay,
         // Those who have just answered refuse its connections as *removed*. Its node then stops, and the first arm ends the process.
-        Step::SetAside => Step::Serve,
+        Step::SetAside | Step::AwaitProof => Step::Serve,
         step => step,
     }
 }
@@ -81,15 +83,30 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
     }
     match split_brain::before_start(own, view, options) {
         Some(conflict) if !mutant!("start-asks-nobody") => Step::Stop(conflict),
+        _ if is_listed
+            && view.sights.iter().any(is_removal_unproven)
+            && !mutant!("doubted-removal-serves") =>
+        {
+            Step::AwaitProof
+        }
         _ => Step::Serve,
     }
 }
 
 /// Only a committed configuration removes a member. Silence proves nothing: the others may be gone, with their copies of its writes.
 fn is_removed(own: &MemberState, view: &View) -> bool {
+    let confirms = |peer: &ProbedPeer| {
+        peer.cluster == Some(own.cluster) && peer.says_removed && !is_removal_unproven(peer)
+    };
     own.phase == (Phase::Left { is_removed: true })
-        || view.sights.iter().any(|peer| peer.cluster == Some(own.cluster) && peer.says_removed)
+        || view.sights.iter().any(confirms)
         || (view.sights.is_empty() && own.phase != Phase::Starting && mutant!("heal-alone"))
+}
+
+/// A peer that has committed less than this member may only lag. But its cluster may also have forgotten this member's writes, and be
+/// too short yet to [show that](has_diverged). So the member neither quarantines nor halts. It starts no node either, which would only be refused.
+fn is_removal_unproven(peer: &ProbedPeer) -> bool {
+    peer.has_committed_less && !mutant!("shorter-history-removes")
 }
 
 /// If the disk of another member was put back to an earlier state, the cluster may have forgotten entries that this member has
