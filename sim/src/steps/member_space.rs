@@ -168,7 +168,8 @@ impl StoreSteps<'_> {
             return Ok(());
         }
         let request = pb::MemberRemoveRequest { id: member.id };
-        let _ = self.ask(leader, |mut client| async move { client.member_remove(request).await }).await?;
+        let removal = self.ask(leader, |mut client| async move { client.member_remove(request).await });
+        let _ = futures_util::future::join(removal, self.fall_silent_briefly(victim)).await.0?;
         let is_removed = self
             .cluster
             .configurations_in_play()
@@ -180,6 +181,19 @@ impl StoreSteps<'_> {
             return Err(Failure::new(DELETES, text).at(Site::on(leader)));
         }
         Ok(())
+    }
+
+    /// While this voter is silent, it seems that no delete works anyway. The silence is longer than the leader waits for its report,
+    /// and shorter than the check of a removal.
+    async fn fall_silent_briefly(&self, node: u8) {
+        let silence_ns = SECOND * 5 / 4;
+        let is_noticed = self.context.scenario.raft.election_timeout_ns() <= SECOND / 2;
+        if is_noticed && Random::stream(self.context.seed, "a brief silence").chance(500) {
+            self.note(&format!("n{node} is paused during the check"));
+            self.cluster.machine(node).pause();
+            self.context.time.sleep(silence_ns).await;
+            self.cluster.machine(node).resume();
+        }
     }
 
     /// The voters that have no space for deletes, as far as `leader` knows. `None` if it no longer leads.

@@ -4,6 +4,9 @@
 //! show who answers, because a member that has just crashed still counts for an election timeout. So the check commits an empty entry,
 //! and counts the members that replicate it.
 //!
+//! On full disks, a change must only keep what still works. One look does not show that, because a voter may be silent for a moment. So the
+//! check then takes all of its time, and the best look counts.
+//!
 //! A learner that has received the log does not know yet how much space that leaves. So if the new majority needs it, it counts only
 //! once it has reported that it has measured its disk. A caller without the members' reports cannot see that.
 
@@ -13,7 +16,7 @@ use std::time::Duration;
 use raft::clock::{self, Clock};
 use raft::core::{Change, Configuration, NodeId, Reason};
 
-use super::cluster_health::{ClusterHealth, Reports, blank_reports};
+use super::cluster_health::{ClusterHealth, Reports, Writes, blank_reports};
 use super::health::Health;
 use crate::client::{Client, ClientError, ClientReason};
 use crate::dry_run::{Danger, DryRun};
@@ -54,6 +57,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
     let mut confirmed_before = BTreeSet::new();
     let mut is_first_look = true;
     let mut first_commit = None;
+    let mut best = Writes::None;
     loop {
         let (leader, reports) = observe().await?;
         let barrier = *first_commit.get_or_insert(leader.commit);
@@ -72,9 +76,18 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
                 health.assume_full(*id);
             }
         }
-        let danger = health.danger(configuration, changes, &confirmed);
+        let possible = health.possible_writes(configuration);
+        best = best.max(possible);
         // One look can take until the deadline, but a learner's report counts only at the second.
-        if danger.is_none() || (clock.now() >= deadline && !is_first_look) {
+        let is_last_look = clock.now() >= deadline && !is_first_look;
+        let required = match is_last_look {
+            _ if raft::mutant!("remove-during-silence") => possible,
+            true => best,
+            // A later look may still show that all writes work.
+            false => Writes::All,
+        };
+        let danger = health.danger(configuration, changes, &confirmed, required);
+        if danger.is_none() || is_last_look {
             return Ok(danger);
         }
         confirmed_before = confirmed;

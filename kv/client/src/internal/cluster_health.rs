@@ -26,6 +26,14 @@ pub fn blank_reports(leader: &NodeReport) -> Reports {
     ids.map(|id| (NodeId(id), Health::default())).collect()
 }
 
+/// The writes for which a majority has the disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Writes {
+    None,
+    Deletes,
+    All,
+}
+
 /// The members that answer, each with its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterHealth {
@@ -118,7 +126,12 @@ impl ClusterHealth {
     pub fn predict(&self, configuration: &Configuration, changes: &[Change]) -> Prediction {
         let dry_run = DryRun::new(configuration, changes, &self.answering());
         Prediction {
-            danger: self.danger(configuration, changes, &self.answering()),
+            danger: self.danger(
+                configuration,
+                changes,
+                &self.answering(),
+                self.possible_writes(configuration),
+            ),
             before: self.tolerance_of(dry_run.before.clone()),
             after: self.tolerance_of(dry_run.after.clone()),
             dry_run,
@@ -138,32 +151,44 @@ impl ClusterHealth {
         short.find(|(id, _)| changes.contains(&Change::Promote(**id))).map(|(id, _)| *id)
     }
 
-    /// Why a membership change should not be made now, if only the members in `confirmed` count for the new majority.
+    fn storing(&self, quorum: &QuorumState) -> QuorumState {
+        self.restrict(quorum, |health| health.can(Ability::Store))
+    }
+
+    fn deleting(&self, quorum: &QuorumState) -> QuorumState {
+        QuorumState { answering: &quorum.answering - &self.critical, ..quorum.clone() }
+    }
+
+    /// What works now, with all members that answer.
+    pub(super) fn possible_writes(&self, configuration: &Configuration) -> Writes {
+        let now = QuorumState::of(configuration, &self.answering());
+        if self.storing(&now).may_fail().is_some() {
+            Writes::All
+        } else if self.deleting(&now).may_fail().is_some() && !raft::mutant!("remove-stops-deletes") {
+            Writes::Deletes
+        } else {
+            Writes::None
+        }
+    }
+
+    /// Why a membership change should not be made now, if it must keep the `required` writes working. Only the members in `confirmed`
+    /// count for the new majority.
     pub(super) fn danger(
         &self,
         configuration: &Configuration,
         changes: &[Change],
         confirmed: &BTreeSet<NodeId>,
+        required: Writes,
     ) -> Option<Danger> {
         let dry_run = DryRun::new(configuration, changes, confirmed);
         if let Some(danger) = dry_run.danger() {
             return Some(danger);
         }
-        let storing = |quorum: &QuorumState| self.restrict(quorum, |health| health.can(Ability::Store));
-        let deleting = |quorum: &QuorumState| QuorumState {
-            answering: &quorum.answering - &self.critical,
-            ..quorum.clone()
-        };
-        // The change must keep what works now: all writes, or else the deletes that make room for them. If neither works, it makes
-        // nothing worse, and members with full disks must be replaceable. A member that is merely slow to confirm must not lead to
-        // these exceptions, so here all count that answer.
-        let now = QuorumState::of(configuration, &self.answering());
-        let mut after = if storing(&now).may_fail().is_some() {
-            storing(&dry_run.after)
-        } else if deleting(&now).may_fail().is_some() && !raft::mutant!("remove-stops-deletes") {
-            deleting(&dry_run.after)
-        } else {
-            return None;
+        let mut after = match required {
+            Writes::All => self.storing(&dry_run.after),
+            Writes::Deletes => self.deleting(&dry_run.after),
+            // The change makes nothing worse, and members with full disks must be replaceable.
+            Writes::None => return None,
         };
         // Voters that do not reach each other go on under the leader that they have, but elect no other one. If the reports
         // were collected by one of them, the other's report is missing, so an unknown health counts as disconnected.
@@ -346,6 +371,15 @@ mod tests {
         let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
         let health = with_obstacle(Obstacle::ShortOfSpace, &[3]);
         let confirmed = [1, 3].map(NodeId).into();
-        assert!(health.danger(&configuration, &[Change::Remove(NodeId(2))], &confirmed).is_some());
+        assert!(
+            health
+                .danger(
+                    &configuration,
+                    &[Change::Remove(NodeId(2))],
+                    &confirmed,
+                    health.possible_writes(&configuration)
+                )
+                .is_some()
+        );
     }
 }
