@@ -194,6 +194,19 @@ fn without_self_healing_a_wiped_member_returns_by_etcds_procedure() {
 }
 
 #[test]
+fn a_member_answers_the_request_for_its_own_removal() {
+    let pods = Pods::started(&[]);
+    run(async {
+        let server = Endpoint::from_shared(format!("http://{}", pods.endpoints()[0])).unwrap();
+        let mut etcd = ClusterClient::new(server.connect().await.unwrap());
+        let listed = etcd.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
+        let id = listed.header.unwrap().member_id;
+        let left = etcd.member_remove(MemberRemoveRequest { id }).await.unwrap().into_inner().members;
+        assert!(!left.is_empty() && left.iter().all(|member| member.id != id));
+    });
+}
+
+#[test]
 fn a_node_that_was_never_in_a_cluster_can_take_another_id() {
     let mut pods = Pods::started(&["--election-timeout=3000"]);
     // As a start leaves it that was killed while it waited.

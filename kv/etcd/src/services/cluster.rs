@@ -35,7 +35,15 @@ impl Cluster {
 
     /// Makes a change, and returns the members after it.
     async fn change(&self, change: Change) -> Result<Vec<pb::Member>, Status> {
+        let state = self.api.monitor().member_state();
+        let own = NodeId(state.member);
         match self.api.cluster().change_members(vec![change]).await {
+            // A member that has removed itself gets no linearizable read any more.
+            Ok(after) if !after.configuration.contains(own) => {
+                let members = self.members(Consistency::Serializable).await?.into_iter();
+                let others = members.filter(|member| member.id != own);
+                return Ok(others.map(|member| self.describe(state.cluster, member)).collect());
+            }
             Ok(_) => {}
             Err(MemberChangeError::Failed(error))
                 if error.reason().raft() == Some(&Reason::NothingToChange) => {}
