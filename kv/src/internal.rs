@@ -13,6 +13,7 @@ pub use crate::server::service::health::{
     why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};
+use crate::state_machine::KvReader;
 use crate::store::MemoryDisk;
 pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
 pub use crate::watch::parts::Encode;
@@ -44,4 +45,10 @@ pub fn set_reported_revision(auth: &mut Arc<Auth>, revision: u64) {
 /// fails, so does the write.
 pub fn meter_stores(stores: &MemoryDisk, meter: impl Fn(u64) -> io::Result<()> + Send + 'static) {
     stores.set_meter(Box::new(meter));
+}
+
+/// The disk space for the large responses that the sessions keep.
+#[must_use]
+pub fn kept_response_bytes(reader: &KvReader) -> u64 {
+    reader.bytes_of_responses()
 }

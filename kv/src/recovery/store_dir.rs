@@ -14,6 +14,7 @@ use super::new_state::NewState;
 use super::rebuild::TemporaryState;
 use super::{DataDir, Progress, RecoveryError, scratch};
 use crate::backup::space::expect_space;
+use crate::client::internal::is_acknowledgement;
 use crate::command::{Caller, CommandBody, Operation};
 use crate::state_machine::compressed;
 use crate::store::directory;
@@ -53,7 +54,8 @@ impl Recoverable for StoreDir {
                 operation: Operation::RevokeLease { .. } | Operation::Compact { .. },
                 ..
             }) => false,
-            body => matches!(body, Ok(CommandBody::Operate { .. })),
+            body => body
+                .is_ok_and(|body| matches!(body, CommandBody::Operate { .. }) && !is_acknowledgement(&body)),
         }
     }
 

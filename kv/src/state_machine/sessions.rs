@@ -262,7 +262,10 @@ impl Sessions {
         }
         let forgotten = Response::Refused(Refusal::ResponseForgotten { request: stamp.request });
         if stamp.request < session.acked_below {
-            raft::sometimes!("sessions/repeated-after-acknowledgement");
+            // Otherwise the command only carries its acknowledgement.
+            if stamp.request >= stamp.acked_below {
+                raft::sometimes!("sessions/repeated-after-acknowledgement");
+            }
             return Admission::Answer(forgotten);
         }
         match session.responses.get(&stamp.request) {

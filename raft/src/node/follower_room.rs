@@ -233,15 +233,15 @@ impl FollowerRooms {
         are_needed.then_some(lacking)
     }
 
-    /// The largest window that a quorum has, whether its space is ample or not. Unlimited if no quorum answers.
-    pub(super) fn quorum_disk_bytes(&self, raft: &Raft) -> u64 {
+    /// The largest window that a quorum has, whether its space is ample or not. `None` unless this node leads and a quorum answers.
+    pub(super) fn quorum_disk_bytes(&self, raft: &Raft) -> Option<u64> {
         let has_quorum = |bytes: &u64| {
             raft.has_answering_quorum(|id| {
                 self.reports.get(&id).is_none_or(|report| report.window_bytes >= *bytes)
             })
         };
         let candidates = self.reports.values().map(|report| report.window_bytes).chain([u64::MAX]);
-        candidates.filter(has_quorum).max().unwrap_or(u64::MAX).saturating_mul(DISK_BYTES_PER_BYTE)
+        candidates.filter(has_quorum).max().map(|bytes| bytes.saturating_mul(DISK_BYTES_PER_BYTE))
     }
 }
 

@@ -3,12 +3,17 @@
 use super::event_loop::EventLoop;
 use super::follower_room::Room;
 use super::storage::space::Window;
+use super::storage::spare_space::QuorumSpace;
 use super::write_window::Proposal;
 use crate::core::{Entry, Growth, Index, MachineState, Message, MessageBody, NodeId, Reason, RoleName, Term};
 use crate::state_machine::StateMachine;
 
 /// For how many election timeouts writes wait until the followers have room.
 const ROOM_PATIENCE_TIMEOUTS: u32 = 4;
+
+/// Until a quorum answers, it is assumed to have this part of the low limit to spare. That fits between a follower's low and critical
+/// limits, and lets small commands go on right after an election.
+const ASSUMED_PART_OF_LOW_LIMIT: u64 = 8;
 
 impl<S: StateMachine> EventLoop<S> {
     /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
@@ -170,11 +175,22 @@ impl<S: StateMachine> EventLoop<S> {
         self.options.core.election_timeout_ticks.saturating_mul(ROOM_PATIENCE_TIMEOUTS)
     }
 
+    fn quorum_space(&self) -> QuorumSpace {
+        let low_bytes = self.options.space.low_bytes;
+        match self.rooms.quorum_disk_bytes(&self.raft) {
+            Some(bytes) => QuorumSpace::Reported(bytes),
+            None if low_bytes == 0 || crate::mutant!("response-before-reports") => {
+                QuorumSpace::Assumed(u64::MAX)
+            }
+            None => QuorumSpace::Assumed(low_bytes / ASSUMED_PART_OF_LOW_LIMIT),
+        }
+    }
+
     pub(super) fn tick_room(&mut self) {
         self.room_reporter.tick();
         self.log_sizes.tick(&self.raft);
         self.rooms.tick(&self.raft, &self.log_sizes, self.window.next_rewrite_disk_bytes());
-        self.storage.set_quorum_bytes(self.rooms.quorum_disk_bytes(&self.raft));
+        self.storage.set_quorum_space(self.quorum_space());
         if self.rooms.exhausted_ticks == self.room_patience_ticks() {
             self.rooms.has_waited_in_vain = true;
             tracing::warn!(

@@ -25,7 +25,7 @@ use crate::workload::model::bounds;
 
 const RESERVE: &str = "the reserve is enough";
 const RETURN: &str = "a full member returns";
-const ROOM: &str = "deletes make room";
+pub(super) const ROOM: &str = "deletes make room";
 
 /// The step at which a member gives up its state for lack of space.
 pub(super) const STATE_IS_DISCARDED: &str = "apply/state-discarded";
@@ -294,6 +294,9 @@ impl Filling<'_> {
         } else {
             self.fill().await?;
         }
+        if self.variant == Some(Variant::OldValues) && self.has_larger_leader() {
+            self.steps.large_responses_during_election(PREFIX).await?;
+        }
         let capacity = |node: &u8| (*node, self.steps.cluster.machine(*node).disk().capacity_bytes());
         let capacities: BTreeMap<u8, Option<u64>> = self.members.iter().map(capacity).collect();
         match neighbour {
@@ -329,6 +332,10 @@ impl Filling<'_> {
                 returned = self.steps.until_cleaned(RETURN, away) => returned?,
                 never = self.keep_committing(), if self.is_busy() => match never {},
             }
+        }
+        if self.variant == Some(Variant::OldValues) {
+            self.set_equal_disks(100 * low_bytes);
+            self.steps.idle_session_frees_responses().await?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ pub(crate) mod deletes;
 mod foreign_store;
 mod lost_values;
 mod recovery;
+mod responses;
 mod served;
 mod space;
 pub(crate) mod stranded;

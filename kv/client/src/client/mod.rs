@@ -56,7 +56,7 @@ pub use watch::Watch;
 #[doc(hidden)]
 pub mod internal {
     pub use super::connection::{Connection, Lost};
-    pub use super::window::{OpenRequest, Window, result_in_session};
+    pub use super::window::{OpenRequest, Window, is_acknowledgement, result_in_session};
 }
 
 /// Use [`ClientReason`].

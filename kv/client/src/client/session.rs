@@ -100,27 +100,25 @@ impl Writer for Session {
                     clock::sleep(&*inner.clock, inner.options.backoff_min).await;
                     body = open.again(&body);
                 }
-                Reply::Command(response) => return result_in_session(response, &called.endpoint, maybe_done),
+                Reply::Command(response) => {
+                    open.answered(&response);
+                    return result_in_session(response, &called.endpoint, maybe_done);
+                }
                 _ => return Err(wrong_answer(&called.endpoint)),
             }
         }
     }
 }
 
-/// Sends a keep-alive whenever the session was unused for `pause`.
+/// Sends a keep-alive whenever the session was unused for `pause`, and acknowledges large responses.
 async fn keep_alive(client: Client, window: Arc<Window>, pause: Duration) {
-    let clock = &client.inner.clock;
     loop {
-        let due = window.used_at() + pause;
-        if clock.now() < due {
-            clock.sleep_until(due).await;
-            continue;
-        }
+        let command = window.next_upkeep(pause).await;
         // After an error the session may still live, so the loop continues.
-        let body = CommandBody::KeepAlive { session: window.session() };
-        if let Ok(Response::Refused(_)) = client.propose(body, Kind::IdempotentWrite).await {
+        let response = client.propose(command.clone(), Kind::IdempotentWrite).await;
+        if let Ok(Response::Refused(Refusal::SessionExpired { .. })) = response {
             return;
         }
-        window.touch();
+        window.upkeep_ended(&command, response.is_ok());
     }
 }

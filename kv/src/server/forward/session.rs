@@ -68,6 +68,9 @@ impl Forwarder {
                 reply => reply?,
             };
             let Reply::Command(response) = reply else { return Err(wrong_answer()) };
+            if let Some(open) = request.open {
+                open.answered(&response);
+            }
             match result_in_session(response, "the leader", request.maybe_done) {
                 Err(ClientError::NotDone(ClientReason::Refused(Refusal::SessionExpired { .. }))) => {}
                 result => return result,
@@ -134,26 +137,23 @@ impl Forwarder {
                 _ => return Err(wrong_answer()),
             };
             *forwarder.session.current() = Some(Arc::clone(&window));
-            raft::internal::spawn(keep_alive(Arc::downgrade(&forwarder), Arc::downgrade(&window)));
+            raft::internal::spawn(keep_alive(Arc::downgrade(&forwarder), Arc::clone(&window)));
             Ok(window)
         });
         opened.await.unwrap_or_else(|_| Err(self.local.error(Reason::Stopped)))
     }
 }
 
-/// Sends a keep-alive whenever the session was unused for a third of its time to live.
-async fn keep_alive(forwarder: Weak<Forwarder>, window: Weak<Window>) {
-    while let (Some(forwarder), Some(window)) = (forwarder.upgrade(), window.upgrade()) {
-        let clock = Arc::clone(&forwarder.local.clock);
-        let due = window.used_at() + Duration::from_millis(raft::drawn!(TTL_MS, 2_000) / 3);
-        if clock.now() < due {
-            drop((forwarder, window));
-            clock.sleep_until(due).await;
-            continue;
+/// Sends a keep-alive whenever the session was unused for a third of its time to live, and acknowledges large responses.
+async fn keep_alive(forwarder: Weak<Forwarder>, window: Arc<Window>) {
+    loop {
+        let command = window.next_upkeep(Duration::from_millis(raft::drawn!(TTL_MS, 2_000) / 3)).await;
+        let Some(forwarder) = forwarder.upgrade() else { return };
+        if !forwarder.session.current().as_ref().is_some_and(|current| Arc::ptr_eq(current, &window)) {
+            return;
         }
         // If the session has expired, the next operation finds that out.
-        let _ =
-            forwarder.call(RequestBody::Propose(CommandBody::KeepAlive { session: window.session() })).await;
-        window.touch();
+        let reply = forwarder.call(RequestBody::Propose(command.clone())).await;
+        window.upkeep_ended(&command, reply.is_ok());
     }
 }

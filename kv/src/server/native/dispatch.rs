@@ -12,6 +12,7 @@ use raft::clock::BoxFuture;
 use raft::core::RequestError;
 
 use crate::client::Consistency;
+use crate::client::internal::is_acknowledgement;
 use crate::command::{Caller, CommandBody, Range, Response};
 use crate::limits::PAGE_BYTES_MAX;
 use crate::server::memory::{Account, Charge, Pool, SMALL_BYTES, TINY_BYTES};
@@ -118,6 +119,7 @@ impl Dispatcher {
     fn meter(&self, body: &RequestBody, reader: &Caller) -> Meter {
         let source = self.source.as_ref();
         match body {
+            RequestBody::Propose(command) if is_acknowledgement(command) => Meter::default(),
             RequestBody::Propose(CommandBody::Operate { caller, operation, .. }) if source.is_some() => {
                 Meter::of_operation((source, caller), operation, true)
             }

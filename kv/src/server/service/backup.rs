@@ -13,6 +13,7 @@ use raft::node::RaftHandle;
 use raft::snapshot::{ChunkReader, SnapshotError, SnapshotFile, SnapshotReader};
 
 use crate::backup::{State, Versions};
+use crate::client::internal::is_acknowledgement;
 use crate::command::{Command, CommandBody, Response};
 use crate::state_machine::compressed;
 use crate::store::StoreError;
@@ -153,8 +154,9 @@ impl SavedState {
 fn has_writes(raft: &RaftHandle<Response>, mut after: Index, through: Index) -> bool {
     let is_write = |entry: &Entry| match &entry.payload {
         Payload::Command(bytes) => {
-            matches!(compressed::decode(bytes), Ok((Command { body: CommandBody::Operate { .. }, .. }, _)))
-                || matches!(Step::decode(bytes), Some(Step::Copy(_)))
+            compressed::decode(bytes).is_ok_and(|(Command { body, .. }, _)| {
+                matches!(body, CommandBody::Operate { .. }) && !is_acknowledgement(&body)
+            }) || matches!(Step::decode(bytes), Some(Step::Copy(_)))
         }
         _ => false,
     };

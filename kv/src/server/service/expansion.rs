@@ -33,16 +33,23 @@ pub(super) fn reserve_expansion(
     let CommandBody::Operate { stamp, operation, .. } = body else { return Ok(None) };
     let response_bytes = if stamp.is_some() { response_bytes(node, operation) } else { 0 };
     let bytes = rewrite_disk_bytes + response_bytes;
-    if bytes == 0 || node.leadership.borrow().role != RoleName::Leader {
+    if bytes == 0 {
         return Ok(None);
     }
     let spare = spare_space(&node.raft);
+    let has_reports = spare.has_reports();
     let unusable_bytes =
         if response_bytes > 0 { unusable_for_responses(spare) } else { spare.cleanup_bytes() };
     // The last measurement may not have seen the kept responses. If it has, they count twice, which leaves a margin.
     let left_bytes = unusable_bytes.saturating_add(node.reader.bytes_of_responses());
     match spare.borrow(bytes, left_bytes) {
         Ok(reserved) => Ok(Some(reserved.using(rewrite_disk_bytes))),
+        // The node might be elected before the command reaches it, so the refusal cannot be left to the node.
+        Err(_) if node.leadership.borrow().role != RoleName::Leader => {
+            Err(Reason::NotLeader { leader: node.leadership.borrow().leader })
+        }
+        // Callers retry this, and the reports come with the next heartbeat.
+        Err(_) if !has_reports => Err(Reason::Overloaded),
         Err(shortage) => {
             tracing::debug!(
                 shortage.missing_bytes,

@@ -35,8 +35,8 @@ impl<S: StateMachine> Storage<S> {
         if self.free_bytes().is_some() { self.space.window_bytes() } else { u64::MAX }
     }
 
-    pub(crate) fn set_quorum_bytes(&self, bytes: u64) {
-        self.space.shared().set_quorum_bytes(bytes);
+    pub(crate) fn set_quorum_space(&self, space: super::spare_space::QuorumSpace) {
+        self.space.shared().set_quorum_space(space);
     }
 
     /// Whether applying waits for neither space nor a repair.

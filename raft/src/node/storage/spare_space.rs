@@ -20,8 +20,15 @@ struct Account {
     spare_bytes: u64,
     cleanup_bytes: u64,
     reserved_bytes: u64,
-    /// The disk space behind the write windows of a quorum's followers.
-    quorum_bytes: u64,
+    quorum: QuorumSpace,
+}
+
+/// The bytes of disk space behind the write windows of a quorum's followers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum QuorumSpace {
+    Reported(u64),
+    /// This node does not lead, or no quorum answers it.
+    Assumed(u64),
 }
 
 impl Account {
@@ -47,7 +54,7 @@ impl SpareSpace {
             spare_bytes: u64::MAX,
             cleanup_bytes: 0,
             reserved_bytes: 0,
-            quorum_bytes: u64::MAX,
+            quorum: QuorumSpace::Assumed(u64::MAX),
         })))
     }
 
@@ -62,15 +69,22 @@ impl SpareSpace {
         account.cleanup_bytes = cleanup_bytes;
     }
 
-    pub(super) fn set_quorum_bytes(&self, bytes: u64) {
-        self.lock().quorum_bytes = bytes;
+    pub(super) fn set_quorum_space(&self, space: QuorumSpace) {
+        self.lock().quorum = space;
+    }
+
+    /// Whether [`surplus_bytes`](Self::surplus_bytes) follows from the followers' reports. Otherwise it may shrink soon.
+    #[must_use]
+    pub fn has_reports(&self) -> bool {
+        matches!(self.lock().quorum, QuorumSpace::Reported(_))
     }
 
     /// How much more this leader has beside its cleanup reserve than the followers of a quorum offer for writes.
     #[must_use]
     pub fn surplus_bytes(&self) -> u64 {
         let account = self.lock();
-        account.spare_bytes.saturating_sub(account.cleanup_bytes).saturating_sub(account.quorum_bytes)
+        let (QuorumSpace::Reported(quorum_bytes) | QuorumSpace::Assumed(quorum_bytes)) = account.quorum;
+        account.spare_bytes.saturating_sub(account.cleanup_bytes).saturating_sub(quorum_bytes)
     }
 
     /// What can still be reserved.
