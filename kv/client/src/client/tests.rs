@@ -417,10 +417,11 @@ fn only_idle_sessions_send_keep_alives() {
         }
         assert_eq!(signs(), 0);
         raft::clock::sleep(&TestClock, Duration::from_secs(10)).await;
-        assert_eq!(signs(), 3);
+        assert_eq!(signs(), 2, "the first of three acknowledges the last response");
+        assert_eq!(stamps(&log)[10..], [SessionStamp { session: SessionId(7), request: 0, acked_below: 11 }]);
         session.close().await.unwrap();
         raft::clock::sleep(&TestClock, Duration::from_secs(10)).await;
-        assert_eq!(signs(), 3);
+        assert_eq!(signs(), 2);
     });
 }
 
