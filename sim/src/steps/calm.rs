@@ -83,6 +83,7 @@ impl StoreSteps<'_> {
                 self.context.time.sleep(WATCH_NS).await;
             }
         };
-        self.promptly(leader, "the history is compacted", period.as_nanos() as u64 * 3 / 2, compacted).await
+        let what = format!("the automatic compaction, which keeps {period:?}, reaches revision {revision}");
+        self.promptly(leader, &what, period.as_nanos() as u64 * 3 / 2, compacted).await
     }
 }

@@ -122,13 +122,23 @@ impl StoreSteps<'_> {
 
     /// The clients have read their answers, so nothing may be charged for them, and nothing may wait for room.
     async fn memory_is_returned(&self, healed: &BTreeSet<u8>) -> Result<(), Failure> {
-        let is_free = |node: &u8| {
-            let Some(view) = self.cluster.view(*node) else { return true };
+        let what_is_held = |node: &u8| {
+            let view = self.cluster.view(*node)?;
             let memory = &KvView::of(&*view).memory;
             let mut answers = memory.pools().filter(|(pool, ..)| matches!(pool, Pool::Large | Pool::Events));
-            memory.waiting() == 0 && answers.all(|(_, used, _)| used == 0)
+            if let Some((pool, used, size)) = answers.find(|(_, used, _)| *used > 0) {
+                return Some(format!("n{node} still charges {used} of {size} bytes to the pool {pool:?}"));
+            }
+            (memory.waiting() > 0)
+                .then(|| format!("on n{node}, {} requests wait for memory", memory.waiting()))
         };
-        self.wait("the memory for answers is returned", HEAL_NS_MAX, || healed.iter().all(is_free)).await
+        let held = || healed.iter().find_map(what_is_held);
+        let what = "the memory for answers is returned";
+        self.wait(what, HEAL_NS_MAX, || held().is_none()).await.map_err(|mut failure| {
+            failure.detail =
+                failure.detail.replacen(what, &format!("{what}; {}", held().unwrap_or_default()), 1);
+            failure
+        })
     }
 
     /// Every member must have each revision that is not compacted, whether it has applied it or got it in a snapshot.

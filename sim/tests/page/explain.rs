@@ -244,7 +244,7 @@ fn a_stale_read_shows_the_lease_of_the_deposed_leader_and_the_clocks() {
         ("n1", logged("raft::core::lease"), "answers a read"),
         ("n2", logged("raft::core::lease"), "answers a read"),
     ];
-    assert_eq!(selected(&events, &Failure::new("linearizability", "old")), [0, 1, 3, 4, 6]);
+    assert_eq!(selected(&events, &Failure::new("linearizability", "old")), [0, 1, 3, 4, 5, 6]);
 }
 
 #[test]

@@ -32,7 +32,11 @@ fn describe(found: &BTreeMap<String, String>, expected: &BTreeMap<String, String
         let [found, expected] =
             [found, expected].map(|side| side.get(*path).map_or("nothing", String::as_str));
         let same = found.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
-        let name = if path.is_empty() { String::new() } else { format!("{path}: ") };
+        let name = match path.as_str() {
+            "" if differing.len() == 1 => String::new(),
+            "" => "the outermost value: ".to_owned(),
+            path => format!("{path}: "),
+        };
         format!("{name}{} instead of {}", around(found, same), around(expected, same))
     };
     let mut parts: Vec<String> = differing.iter().take(FIELDS_MAX).map(of_field).collect();

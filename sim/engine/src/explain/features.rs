@@ -106,6 +106,9 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && Some(it.source) == named));
     // A discard can remove the copy that another node needs.
     events.extend(before.last(REPETITIONS_MAX, |it| has_topic(it, &["apply/state-discarded"])));
+    if failure.detail.contains("run out of disk space") {
+        events.extend(before.how_a_log_filled());
+    }
     // The reason of a stop is the node's own text, in which "read" means another thing.
     let text = failure.to_string();
     let first_line = text.lines().next().unwrap_or_default();
@@ -196,6 +199,22 @@ fn failed_elections(timeline: &Timeline, before: Before<'_>) -> Vec<usize> {
 }
 
 impl Before<'_> {
+    /// What the first node whose log had no space did until then. The rule notices that much later.
+    fn how_a_log_filled(&self) -> Vec<usize> {
+        let filling = self.0.iter().rposition(|it| it.text.contains("fill the disks")).unwrap_or(0);
+        let Some(full) = (filling..self.0.len()).find(|at| has_topic(&self.0[*at], &["wal/write-postponed"]))
+        else {
+            return Vec::new();
+        };
+        let earlier = Before(&self.0[..full]);
+        let mut events = vec![filling, full];
+        for words in ["entries ", "applied ", "began a snapshot", "disk space"] {
+            events.extend(earlier.last(2, |it| it.source == self.0[full].source && it.text.contains(words)));
+        }
+        events.extend(earlier.last(2, |it| it.text.contains(" is delayed by ")));
+        events
+    }
+
     /// The hold of the last race, and the events that completed during it.
     fn last_race(&self) -> Vec<usize> {
         let mut events =

@@ -13,6 +13,10 @@ pub(super) fn across_clusters(before: Before<'_>, lease: u64) -> Vec<usize> {
     let field = format!("lease={lease:x}");
     let is_about = |it: &Record| it.text.split(' ').any(|word| word == field);
     let mut events = Vec::from_iter(before.0.iter().position(is_about));
+    // Renewals that came too late must not crowd out the one that made the promise.
+    let end = before.0.iter().position(|it| it.text.contains("lease expired") && is_about(it));
+    let alive = Before(&before.0[..end.unwrap_or(before.0.len())]);
+    events.extend(alive.last(REPETITIONS_MAX, |it| it.text.contains("renew a") && is_about(it)));
     for message in ["granted a", "renew a", "checkpointed a", "lease expired", "lease ended"] {
         events.extend(before.last(REPETITIONS_MAX, |it| it.text.contains(message) && is_about(it)));
     }
@@ -20,12 +24,14 @@ pub(super) fn across_clusters(before: Before<'_>, lease: u64) -> Vec<usize> {
     events
 }
 
-/// The last read that a deposed leader answered by its lease, the promises behind that lease, and the drift of the clocks.
+/// The last read that a deposed leader answered by its lease, the promises behind that lease, its successor's election and last commit,
+/// and the drift of the clocks.
 pub(super) fn stale_read(timeline: &Timeline, violation: usize) -> Vec<usize> {
     let Some(read) = last_deposed_read(&timeline.records[..violation]) else { return Vec::new() };
     let before = Before(&timeline.records[..read]);
     let leader = timeline.records[read].source;
     let mut events = vec![read];
+    events.extend(successor(timeline, before));
     events.extend(before.last(1, |it| has_topic(it, &["clocks"])));
     for word in ["clock", "lease"] {
         events.extend(
@@ -42,6 +48,23 @@ pub(super) fn stale_read(timeline: &Timeline, violation: usize) -> Vec<usize> {
             events.extend(heartbeat_of(timeline, at));
         }
     }
+    events
+}
+
+/// The last election with its votes, and the winner's last commit.
+fn successor(timeline: &Timeline, before: Before<'_>) -> Vec<usize> {
+    let Some((elected, term)) = before.0.iter().enumerate().rev().find_map(|(at, it)| match it.fact {
+        Fact::Core(CoreEvent::RoleChanged { role: RoleName::Leader, term }) => Some((at, term)),
+        _ => None,
+    }) else {
+        return Vec::new();
+    };
+    let winner = timeline.records[elected].source;
+    let mut events = vec![elected];
+    events.extend(before.last(EVENTS_MAX, |it| {
+        matches!(&it.fact, Fact::Sent(vote) if vote.kind == "VoteResponse" && vote.granted && vote.term == term)
+    }));
+    events.extend(before.last(1, |it| it.source == winner && it.fact.commit().is_some()));
     events
 }
 

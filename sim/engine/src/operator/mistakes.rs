@@ -406,32 +406,34 @@ impl<S: Service> Operator<'_, S> {
         self.pods.start(pod);
     }
 
-    async fn back_up(&self, pod: usize) -> Option<Vec<u8>> {
-        let raft = self.pods.raft(pod)?;
+    async fn back_up(&self, pod: usize) -> Result<Vec<u8>, Failure> {
+        let failed = |why: String| Failure::new(ADVICE_HELPS, format!("p{pod} gives no backup: {why}"));
+        let raft = self.pods.raft(pod).ok_or_else(|| failed("it runs no member".to_owned()))?;
         // A change of the leader fails the read with which a backup begins. A client repeats it.
         let end_ns = self.context.time.now_ns() + PATIENCE_NS;
         let index = loop {
             match raft.read_index().await {
                 Err(_) if self.context.time.now_ns() < end_ns => self.context.time.sleep(WATCH_NS).await,
-                index => break index.ok()?,
+                index => break index.map_err(|error| failed(format!("its read index fails: {error}")))?,
             }
         };
-        let file = raft.snapshot_from(index).await.ok()?;
-        let (mut frames, mut bytes) = (raft.snapshot_frames(&file).ok()?, Vec::new());
-        while let Some(chunk) = frames.next_chunk().ok()? {
+        let file = raft.snapshot_from(index).await;
+        let file = file
+            .map_err(|error| failed(format!("the request for a snapshot of entry {index} fails: {error}")))?;
+        let unreadable = |error| failed(format!("its snapshot cannot be read: {error}"));
+        let mut frames = raft.snapshot_frames(&file).map_err(unreadable)?;
+        let mut bytes = Vec::new();
+        while let Some(chunk) = frames.next_chunk().map_err(unreadable)? {
             bytes.extend(chunk);
         }
-        Some(bytes)
+        Ok(bytes)
     }
 
     /// Saves the file that `--restore` names. Returns keys that it has.
     pub(super) async fn save_backup(&self) -> Result<Keys, Failure> {
         self.pods.take_stock();
         let saved = self.pods.keys(0);
-        let backup = self
-            .back_up(0)
-            .await
-            .ok_or_else(|| Failure::new(ADVICE_HELPS, "there is no backup".to_owned()))?;
+        let backup = self.back_up(0).await?;
         self.pods.state.lock().backup = backup;
         Ok(saved)
     }

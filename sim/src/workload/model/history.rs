@@ -413,11 +413,13 @@ impl<'a> Check<'a> {
         let lines = predictions
             .iter()
             .take(3)
+            // Long values are cut. One that then looks like the answer would hide that it differs.
+            .filter(|(_, it)| it == answer || show(it) != show(answer))
             .map(|(index, it)| format!("\n  the model after entry {index}: {}", show(it)));
         let mut text = format!("is answered with {}{why}{}", show(answer), lines.collect::<String>());
         if let Some((index, predicted)) = predictions.last().filter(|(_, predicted)| predicted != answer) {
             text += &format!(
-                "\n  it differs from the one after entry {index} in {}",
+                "\n  it differs from the model's after entry {index} in {}",
                 crate::explain::difference(answer, predicted)
             );
         }

@@ -42,6 +42,16 @@ pub fn run(arguments: &Arguments) -> Ended {
     for output in [html, history].into_iter().flatten() {
         refuse_to_overwrite_plan(run, output)?;
     }
+    let mut outputs = std::collections::BTreeSet::new();
+    for output in [html, history, save_plan].into_iter().flatten() {
+        if !outputs.insert(std::path::absolute(output)?) {
+            return Err(format!(
+                "{}: two outputs would overwrite each other; name another file",
+                output.display()
+            )
+            .into());
+        }
+    }
     if let Some(path) = save_plan {
         // Without its planted bug, the plan would pass.
         let mut saved = plan.clone();

@@ -61,7 +61,7 @@ impl std::fmt::Display for Size {
         let Self { faults, operations, machines, clients, chaos_ms } = self;
         write!(
             f,
-            "{faults} faults, {operations} operations of {clients} clients, {machines} machines, {chaos_ms} ms of chaos"
+            "{faults} faults or races, {operations} operations of {clients} clients, {machines} machines, {chaos_ms} ms of chaos"
         )
     }
 }
