@@ -1,5 +1,6 @@
 //! `raftkv-sim replay`: runs one simulation and prints its timeline.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,23 +36,27 @@ pub struct Arguments {
     timeout: Duration,
 }
 
+/// No output may overwrite the plan or another output.
+fn check_outputs(arguments: &Arguments) -> Result<(), Box<dyn std::error::Error>> {
+    let Arguments { run, save_plan, history, html, .. } = arguments;
+    for output in [html, history].into_iter().flatten() {
+        refuse_to_overwrite_plan(run, output)?;
+    }
+    let mut outputs = BTreeSet::new();
+    for output in [html, history, save_plan].into_iter().flatten() {
+        if !outputs.insert(std::path::absolute(output)?) {
+            let path = output.display();
+            return Err(format!("{path}: two outputs would overwrite each other; name another file").into());
+        }
+    }
+    Ok(())
+}
+
 /// Runs the command.
 pub fn run(arguments: &Arguments) -> Ended {
     let Arguments { run, all, save_plan, history, html, why, timeout } = arguments;
     let plan = run.checked_plan()?;
-    for output in [html, history].into_iter().flatten() {
-        refuse_to_overwrite_plan(run, output)?;
-    }
-    let mut outputs = std::collections::BTreeSet::new();
-    for output in [html, history, save_plan].into_iter().flatten() {
-        if !outputs.insert(std::path::absolute(output)?) {
-            return Err(format!(
-                "{}: two outputs would overwrite each other; name another file",
-                output.display()
-            )
-            .into());
-        }
-    }
+    check_outputs(arguments)?;
     if let Some(path) = save_plan {
         // Without its planted bug, the plan would pass.
         let mut saved = plan.clone();
