@@ -86,7 +86,7 @@ fn is_sample(index: Index, term_start: Option<Index>) -> bool {
 pub struct Outline(Vec<Mark>);
 
 impl Outline {
-    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed.
+    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed. It does not read the log.
     #[must_use]
     pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64, committed: LogId) -> Self {
         let history = History::load(disk, dir, incarnation);

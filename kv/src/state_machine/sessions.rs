@@ -262,7 +262,7 @@ impl Sessions {
         }
         let forgotten = Response::Refused(Refusal::ResponseForgotten { request: stamp.request });
         if stamp.request < session.acked_below {
-            // Otherwise the command only carries its acknowledgement.
+            // A command that acknowledges its own number is no repetition.
             if stamp.request >= stamp.acked_below {
                 raft::sometimes!("sessions/repeated-after-acknowledgement");
             }

@@ -130,7 +130,7 @@ impl Prober {
                     return Ok((ProbedPeer { has_leader, parent, last, outline, ..peer }, context));
                 }
                 _ if is_last => {
-                    // Without an outline, its word on a removal is believed unchecked. So it must not just have stopped.
+                    // A peer that has stopped during the probe looks like 0.2.0, whose word on a removal is believed unchecked.
                     if peer.says_removed {
                         self.identify(address).await?;
                     }

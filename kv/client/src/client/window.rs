@@ -37,7 +37,7 @@ pub struct Window {
     /// Notified when a request ends.
     ended: Notify,
     /// Notified when an acknowledgement becomes due.
-    owes: Notify,
+    acknowledgement_due: Notify,
 }
 
 struct State {
@@ -56,7 +56,7 @@ struct Unacknowledged {
     bytes_by_request: BTreeMap<u64, u64>,
     bytes: u64,
     /// The responses below this number are acknowledged. Later ones may be large although they are not counted, if they never arrived.
-    from: u64,
+    acked_below: u64,
 }
 
 impl Unacknowledged {
@@ -68,7 +68,7 @@ impl Unacknowledged {
     }
 
     fn remove_below(&mut self, request: u64) {
-        self.from = self.from.max(request);
+        self.acked_below = self.acked_below.max(request);
         while let Some(oldest) = self.bytes_by_request.first_entry()
             && *oldest.key() < request
         {
@@ -89,10 +89,17 @@ impl Window {
             next_request: 1,
             open: BTreeSet::new(),
             used_at: clock.now(),
-            unacknowledged: Unacknowledged { from: 1, ..Unacknowledged::default() },
+            unacknowledged: Unacknowledged { acked_below: 1, ..Unacknowledged::default() },
             has_acknowledgement_failed: false,
         });
-        Arc::new(Self { session, size, clock, state, ended: Notify::new(), owes: Notify::new() })
+        Arc::new(Self {
+            session,
+            size,
+            clock,
+            state,
+            ended: Notify::new(),
+            acknowledgement_due: Notify::new(),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -128,7 +135,8 @@ impl Window {
                     return self.acknowledgement();
                 }
             } else {
-                let _ = clock::timeout_at(&*self.clock, idle_until, self.owes.notified()).await;
+                let _ =
+                    clock::timeout_at(&*self.clock, idle_until, self.acknowledgement_due.notified()).await;
             }
         }
     }
@@ -137,12 +145,12 @@ impl Window {
     fn keep_alive(&self) -> CommandBody {
         let state = self.state();
         let acknowledges =
-            state.unacknowledged.from < state.next_request && !state.has_acknowledgement_failed;
+            state.unacknowledged.acked_below < state.next_request && !state.has_acknowledgement_failed;
         drop(state);
         if acknowledges { self.acknowledgement() } else { CommandBody::KeepAlive { session: self.session } }
     }
 
-    /// A keep-alive has no stamp. So this is an operation with the number 0, which every release takes for a late copy of an
+    /// Only an operation has a stamp with `acked_below`. So this is one with the number 0, which every release takes for a late copy of an
     /// acknowledged request: it reads the stamp, and executes nothing.
     fn acknowledgement(&self) -> CommandBody {
         let state = self.state();
@@ -164,7 +172,8 @@ impl Window {
         if let CommandBody::Operate { stamp: Some(stamp), .. } = command {
             state.unacknowledged.remove_below(stamp.acked_below);
         }
-        state.used_at = self.clock.now();
+        drop(state);
+        self.touch();
     }
 
     /// Starts a request with the next number. Waits while the window is full.
@@ -210,7 +219,7 @@ impl OpenRequest {
         unacknowledged.remove_below(self.acked_below);
         unacknowledged.add(self.request, bytes as u64);
         if unacknowledged.is_due() {
-            self.window.owes.notify_one();
+            self.window.acknowledgement_due.notify_one();
         }
     }
 

@@ -13,7 +13,7 @@
 //! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
-//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. Otherwise it halts, and stays halted. Without self-healing, it ends instead of a quarantine. |
+//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends instead of a quarantine. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
