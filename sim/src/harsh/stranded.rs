@@ -10,7 +10,7 @@ use etcd::proto::v3lockpb::LockRequest;
 use etcd::proto::v3lockpb::lock_client::LockClient;
 use futures_util::{StreamExt, stream};
 use kv::client::Writer;
-use kv::command::KeyRange;
+use kv::command::{KeyRange, Revision};
 use madsim::task::JoinHandle;
 use tonic::Code;
 
@@ -70,6 +70,7 @@ impl HarshSteps<'_> {
         }
         let mut resets = self.cluster.transfer_resets(node);
         self.release_lock().await?;
+        let released = self.workload.model.now().revision();
         let bound_ns = TIMEOUTS_MAX * self.context.scenario.raft.election_timeout_ns();
         for (client, call) in [("watch", watcher), ("call that waits for a lock", waiter)] {
             let silent = || format!("the {client} on n{node} learns of the delete of {HOLDER}, or ends");
@@ -81,6 +82,12 @@ impl HarshSteps<'_> {
                     wait().await?;
                     resets = self.cluster.transfer_resets(node);
                 }
+                Err(failure) if failure.rule == RULE => {
+                    if !self.await_steady_catch_up(node, released).await? {
+                        return Err(failure);
+                    }
+                    wait().await?;
+                }
                 ended => ended?,
             }
         }
@@ -89,6 +96,24 @@ impl HarshSteps<'_> {
         self.note(&format!("n{node} has space again"));
         self.cluster.machine(node).fill_disk(None);
         self.all_is_served(members).await
+    }
+
+    /// The leader may still have the log that the member lacks. A member that applies it steadily is not stranded, however long it is.
+    /// Waits while the member is before `target` and gains revisions in each election timeout. Returns whether it has gained any.
+    async fn await_steady_catch_up(&self, node: u8, target: Revision) -> Result<bool, Failure> {
+        let revision = || self.reader(node).map(|reader| reader.revision());
+        let timeout_ns = self.context.scenario.raft.election_timeout_ns();
+        let mut has_gained = false;
+        while let Some(before) = revision()
+            && before < target
+        {
+            self.watch_until(self.context.time.now_ns() + timeout_ns).await?;
+            if revision() <= Some(before) {
+                break;
+            }
+            has_gained = true;
+        }
+        Ok(has_gained)
     }
 
     /// Ends at the first event or error.
