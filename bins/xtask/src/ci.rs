@@ -58,6 +58,10 @@ pub(crate) fn run(tier: Tier, stages: &[Stage]) -> Result {
     let cpu_seconds: f64 = outcomes.iter().map(|it| it.times.cpu_seconds).sum();
     let total = format!("{} s, and {cpu_seconds:.0} s of CPU time", began.elapsed().as_secs());
     let failed: Vec<_> = outcomes.iter().filter(|it| !it.has_passed).map(|it| it.step).collect();
+    // The output of a step is thousands of lines further up.
+    for step in &failed {
+        println!("\n{step}: {}", fs::read_to_string(error_path(tier, step)).unwrap_or_default());
+    }
     if !failed.is_empty() {
         return Err(
             format!("failed after {total}; to repeat: cargo xtask {tier} {}", failed.join(" ")).into()
@@ -107,6 +111,10 @@ fn print_summary(outcomes: &[Outcome], mut tests: Vec<Passed>) {
     }
 }
 
+fn error_path(tier: Tier, step: &str) -> PathBuf {
+    records::path(tier, &format!("{step}.error"))
+}
+
 fn verdict(has_passed: bool) -> &'static str {
     if has_passed { "passed" } else { "FAILED" }
 }
@@ -119,12 +127,14 @@ fn run_step(this_run: &ThisRun, step: &'static str, priority: Priority, is_shown
     let counts = records::path(tier, &format!("{step}.counts"));
     let partial_counts = counts.with_extension("part");
     let _ = fs::remove_file(&counts);
+    let _ = fs::remove_file(error_path(tier, step));
 
     let (stopwatch, mut process) = Stopwatch::start();
     if priority == Priority::Idle {
         process.args(["chrt", "--idle", "0"]);
     }
     process.arg(&this_run.xtask).arg(step).env(Tier::VARIABLE, tier.to_string());
+    process.env(records::ERROR, error_path(tier, step));
     if this_run.has_cargo_test {
         process.env(records::HAS_CARGO_TEST, "1");
     }

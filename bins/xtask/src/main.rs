@@ -235,6 +235,9 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask {name}: {error}");
+            if let Some(path) = std::env::var_os(records::ERROR) {
+                let _ = std::fs::write(path, error.to_string());
+            }
             ExitCode::FAILURE
         }
     }

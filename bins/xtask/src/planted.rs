@@ -69,13 +69,12 @@ pub(crate) fn tests(only: &[String]) -> Result {
     }
     let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
     cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));
-    let verdicts = in_parallel(&Vec::from_iter(bugs), 3, |(citation, bugs)| {
-        shown(&tests, &seen_passing, citation, bugs)
-    });
-    let passed: usize = verdicts.into_iter().sum();
-    let failed = cited.len() - passed;
-    println!("tests: {passed} passed, {failed} failed");
-    if failed == 0 { Ok(()) } else { Err(format!("{failed} tests do not show their bugs").into()) }
+    let failed = in_parallel(&Vec::from_iter(bugs), 3, |(citation, bugs)| {
+        not_shown(&tests, &seen_passing, citation, bugs)
+    })
+    .concat();
+    println!("tests: {} passed, {} failed", cited.len() - failed.len(), failed.len());
+    if failed.is_empty() { Ok(()) } else { Err(failed.join("\n").into()) }
 }
 
 /// The tests that earlier steps of this run of CI have seen pass. They need no second run without a bug.
@@ -84,8 +83,13 @@ fn seen_passing() -> Result<BTreeSet<String>> {
     Ok(Passed::read_all(path.into())?.into_iter().map(|passed| passed.test).collect())
 }
 
-/// How many of these bugs make a test fail that passes without them.
-fn shown(tests: &[Test], seen_passing: &BTreeSet<String>, citation: &Citation<'_>, bugs: &[&str]) -> usize {
+/// A line for each bug that the test does not show. To show one, it must fail with the bug and pass without it.
+fn not_shown(
+    tests: &[Test],
+    seen_passing: &BTreeSet<String>,
+    citation: &Citation<'_>,
+    bugs: &[&str],
+) -> Vec<String> {
     let expect =
         |bug: &str, text: &str, otherwise: &str| match outcome(find(tests, citation)?, citation, bug)? {
             output if output.contains(text) => Result::Ok(()),
@@ -96,16 +100,15 @@ fn shown(tests: &[Test], seen_passing: &BTreeSet<String>, citation: &Citation<'_
         _ => expect("", " 1 passed;", "it does not pass without the bug").map_err(|error| error.to_string()),
     };
     let test = citation.script.unwrap_or(citation.function);
-    let is_shown = |bug: &&&str| {
-        let verdict =
-            passes.clone().map_err(Into::into).and_then(|()| expect(bug, " 1 failed;", "it does not fail"));
-        match &verdict {
+    let mut lines = Vec::new();
+    for bug in bugs {
+        match passes.clone().map_err(Into::into).and_then(|()| expect(bug, " 1 failed;", "it does not fail"))
+        {
             Ok(()) => println!("{bug} is shown by {test}"),
-            Err(error) => println!("{bug} is NOT shown by {test}: {error}"),
+            Err(error) => lines.push(format!("{bug} is NOT shown by {test}: {error}")),
         }
-        verdict.is_ok()
-    };
-    bugs.iter().filter(is_shown).count()
+    }
+    lines
 }
 
 /// The bug of a row, with each test that the row cites.

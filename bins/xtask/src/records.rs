@@ -5,6 +5,7 @@
 //! | `STEP.log` | the output of a step that has run beside others |
 //! | `STEP.counts` | the work that its tests have reported, for the budget |
 //! | `passed` | each test that has passed in this run, with its CPU time |
+//! | `STEP.error` | why it has failed |
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,6 +18,8 @@ use crate::tier::Tier;
 pub(crate) const COUNTS: &str = "RAFTKV_COUNTS";
 /// The variable with the path of `passed`. A task that runs by itself does not have it.
 pub(crate) const PASSED: &str = "RAFTKV_PASSED";
+/// The variable with the path of `STEP.error`.
+pub(crate) const ERROR: &str = "RAFTKV_STEP_ERROR";
 /// The variable that is set if this run has the step `test`, whose failure would fail the run.
 pub(crate) const HAS_CARGO_TEST: &str = "RAFTKV_HAS_CARGO_TEST";
 

@@ -82,7 +82,7 @@ impl Suite {
         let failed = in_parallel(&tests, self.jobs, |test| {
             let error = test.run(programs.as_ref()).err()?;
             println!("FAILED {}\n{error}", test.id());
-            Some(test.id())
+            Some(format!("{}\n  {}", test.id(), first_panic(&error.to_string())))
         });
         let failed: Vec<String> = failed.into_iter().flatten().collect();
         println!("tests: {} passed, {} failed", tests.len() - failed.len(), failed.len());
@@ -92,6 +92,13 @@ impl Suite {
             Err(format!("these tests failed:\n{}", failed.join("\n")).into())
         }
     }
+}
+
+/// The place and the start of the message, in one line.
+fn first_panic(output: &str) -> String {
+    const CHARACTERS_MAX: usize = 300;
+    let panic = output.split_once("panicked at ").map_or("no panic", |(_, rest)| rest);
+    panic.replace('\n', " ").chars().take(CHARACTERS_MAX).collect()
 }
 
 /// Builds the targets that these arguments of `cargo test` select, and lists all their tests.
