@@ -1,5 +1,7 @@
 //! Histories conflict. A member stops with its data in place, and `raftkv conflict` shows what each side has.
 
+use raft::codec::{decode_body, encode_frame, first_frame};
+use raft::core::LogId;
 use raft::identity::ClusterId;
 
 use super::*;
@@ -62,7 +64,7 @@ fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {
     elect_a_second_leader_of_a_term(true);
 }
 
-/// A member of 0.2.0 has no outline either.
+/// A member has no samples of entries that it got in a snapshot, and one of 0.2.0 has no outline at all.
 #[test]
 fn the_states_show_a_second_leader_of_a_term_if_the_outline_of_the_history_is_lost() {
     elect_a_second_leader_of_a_term(false);
@@ -77,6 +79,19 @@ fn newest_term(pods: &Pods) -> u64 {
         let status: Value = serde_json::from_slice(&pods.raftkv(&["status", "--json"]).stdout).ok()?;
         status["nodes"].as_array()?.iter().filter_map(|node| node["term"].as_u64()).max()
     })
+}
+
+/// Deleting the files would not do: a start takes the marks after the last stored one from the log.
+fn remove_samples(volume: &std::path::Path) {
+    for path in ["history", "history.copy"].map(|name| volume.join(name)) {
+        let stored = std::fs::read(&path).unwrap();
+        let mut outline: (u32, u64, Vec<(LogId, Option<u32>)>) =
+            decode_body(first_frame(&stored, u32::MAX).unwrap().unwrap()).unwrap();
+        outline.2.iter_mut().for_each(|(_, checksum)| *checksum = None);
+        let mut bytes = bytes::BytesMut::new();
+        encode_frame(&outline, u32::MAX, &mut bytes).unwrap();
+        std::fs::write(path, bytes).unwrap();
+    }
 }
 
 /// Returns false if a split vote has given the two sides different terms.
@@ -101,9 +116,7 @@ fn try_a_second_leader(has_outline: bool) -> bool {
     }
     pods.processes[0] = None;
     if !has_outline {
-        for name in ["history", "history.copy"] {
-            std::fs::remove_file(pods.volume(0).join(name)).unwrap();
-        }
+        remove_samples(&pods.volume(0));
     }
     pods.wipe(1);
     std::fs::rename(old, pods.volume(1)).unwrap();
@@ -113,7 +126,7 @@ fn try_a_second_leader(has_outline: bool) -> bool {
         return false;
     }
 
-    pods.expect_hold(0, "put back to an earlier state");
+    pods.expect_hold(0, if has_outline { "put back to an earlier state" } else { "its state differs" });
     pods.expect_hold(0, "put back to an earlier state");
     assert!(stdout(&pods.conflict(0, &["--limit=0"])).contains("lost "));
     pods.processes.fill_with(|| None);
