@@ -1,5 +1,6 @@
 //! One member's disk is full, and the others go on without it. Its clients must not wait in silence.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use etcd::proto::etcdserverpb::kv_client::KvClient;
@@ -34,6 +35,8 @@ const SNAPSHOT_PER_MILLE: u32 = 300;
 const WRITES_MAX: u16 = 300;
 /// A member needs three election timeouts to find that it is stranded. The rest is for an election, if it was the leader.
 const TIMEOUTS_MAX: u64 = 15;
+/// After a catch-up has stalled, a member has those three timeouts, and one to tell its clients.
+const STALL_TIMEOUTS: u64 = 4;
 /// The longest pause that is drawn before a member connects again.
 const RECONNECT_NS: u64 = SECOND;
 /// A read that waits for the member to catch up takes longer than this.
@@ -63,30 +66,24 @@ impl HarshSteps<'_> {
         let waiter = self.wait_for_lock(node);
         self.watch_until(self.context.time.now_ns() + SECOND).await?;
 
-        if random.chance(SNAPSHOT_PER_MILLE) {
+        let is_left_behind = random.chance(SNAPSHOT_PER_MILLE);
+        if is_left_behind {
             self.leave_behind(node, members).await?;
         } else {
             self.fill_log(node).await?;
         }
         let mut resets = self.cluster.transfer_resets(node);
         self.release_lock().await?;
-        let released = self.workload.model.now().revision();
-        let bound_ns = TIMEOUTS_MAX * self.context.scenario.raft.election_timeout_ns();
+        let target = is_left_behind.then(|| self.workload.model.now().revision());
         for (client, call) in [("watch", watcher), ("call that waits for a lock", waiter)] {
             let silent = || format!("the {client} on n{node} learns of the delete of {HOLDER}, or ends");
-            let wait = || self.right_within(bound_ns, RULE, || (!call.is_finished()).then(silent));
+            let wait = || self.await_answer(node, target, || (!call.is_finished()).then(silent));
             match wait().await {
                 // Each reset takes the member's leader away until they connect again, and without one it keeps its clients.
                 Err(failure) if failure.rule == RULE && self.cluster.transfer_resets(node) > resets => {
                     self.watch_until(self.context.time.now_ns() + RECONNECT_NS).await?;
                     wait().await?;
                     resets = self.cluster.transfer_resets(node);
-                }
-                Err(failure) if failure.rule == RULE => {
-                    if !self.await_steady_catch_up(node, released).await? {
-                        return Err(failure);
-                    }
-                    wait().await?;
                 }
                 ended => ended?,
             }
@@ -98,22 +95,36 @@ impl HarshSteps<'_> {
         self.all_is_served(members).await
     }
 
-    /// The leader may still have the log that the member lacks. A member that applies it steadily is not stranded, however long it is.
-    /// Waits while the member is before `target` and gains revisions in each election timeout. Returns whether it has gained any.
-    async fn await_steady_catch_up(&self, node: u8, target: Revision) -> Result<bool, Failure> {
-        let revision = || self.reader(node).map(|reader| reader.revision());
+    /// Waits until nothing is `missing`, for [`TIMEOUTS_MAX`] election timeouts.
+    ///
+    /// The leader may still have the log that a member needs to reach `target`. A member that applies that log is not stranded. So the
+    /// wait goes on while the member is before `target`, and has gained a revision in the last [`STALL_TIMEOUTS`].
+    async fn await_answer(
+        &self,
+        node: u8,
+        target: Option<Revision>,
+        missing: impl Fn() -> Option<String>,
+    ) -> Result<(), Failure> {
+        let time = &self.context.time;
         let timeout_ns = self.context.scenario.raft.election_timeout_ns();
-        let mut has_gained = false;
-        while let Some(before) = revision()
-            && before < target
-        {
-            self.watch_until(self.context.time.now_ns() + timeout_ns).await?;
-            if revision() <= Some(before) {
-                break;
+        let revision = || self.reader(node).map(|reader| reader.revision());
+        let seen = Cell::new(revision());
+        let end_ns = Cell::new(time.now_ns() + TIMEOUTS_MAX * timeout_ns);
+        let look = || {
+            let before = seen.replace(revision());
+            if let (Some(before), Some(now), Some(target)) = (before, seen.get(), target)
+                && before < now.min(target)
+            {
+                end_ns.set(end_ns.get().max(time.now_ns() + STALL_TIMEOUTS * timeout_ns));
             }
-            has_gained = true;
+            missing()
+        };
+        loop {
+            match self.right_within(end_ns.get() - time.now_ns(), RULE, look).await {
+                Err(failure) if failure.rule == RULE && time.now_ns() < end_ns.get() => {}
+                ended => return ended,
+            }
         }
-        Ok(has_gained)
     }
 
     /// Ends at the first event or error.
