@@ -36,13 +36,17 @@ const FORMAT: u32 = 1;
 const FILE_BYTES_MAX: u32 = 16 << 10;
 
 /// Enough for the last 42 terms that had a leader.
-const MARKS_MAX: usize = 256;
+const MARKS_MAX: usize = 512;
+
+/// Release 0.3.0 compares only this many marks from the start of a message, in any order.
+const MARKS_OF_OLD_RELEASE: usize = 257;
 
 /// Of how many peers the outlines are kept. The lowest ids are those of the oldest members.
 const OUTLINES_MAX: usize = 128;
 
-/// Which entries after the first one of a term get a mark.
-const SAMPLES: [u64; 4] = [1, 4, 16, 64];
+/// Which entries after the first one of a term get a mark. Each member may first open a session, and those entries look alike. With up to
+/// seven members, the entry after them is still a sample. It may be the only write of its term.
+const SAMPLES: [u64; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 16, 64];
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +90,7 @@ fn is_sample(index: Index, term_start: Option<Index>) -> bool {
 pub struct Outline(Vec<Mark>);
 
 impl Outline {
-    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed. It does not read the log.
+    /// The outline of a stopped member with this incarnation, whose entries up to `committed` are committed. It does not read the log.
     #[must_use]
     pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64, committed: LogId) -> Self {
         let history = History::load(disk, dir, incarnation);
@@ -324,9 +328,13 @@ impl History {
     /// What to send to a peer that has got the outline of version `sent`, if any.
     pub(crate) fn news(&self, sent: &mut Option<u64>) -> Option<Vec<Mark>> {
         let state = self.lock();
-        (sent.replace(state.version) != Some(state.version))
-            .then(|| state.outline())
-            .filter(|it| !it.is_empty())
+        if sent.replace(state.version) == Some(state.version) {
+            return None;
+        }
+        let mut marks = state.outline();
+        let newest = marks.len().min(MARKS_OF_OLD_RELEASE);
+        marks.rotate_right(newest);
+        (!marks.is_empty()).then_some(marks)
     }
 
     /// Compares a peer's outline with this one. Returns an entry at which they differ.
@@ -439,6 +447,15 @@ mod tests {
     }
 
     #[test]
+    fn the_only_write_of_a_term_shows_after_the_sessions_of_up_to_seven_members() {
+        for sessions in 0..=7 {
+            let mut entries = log(&vec![1; 2 + sessions], "alike");
+            entries.last_mut().unwrap().payload = Payload::Command("put".into());
+            assert!(differ(&of(&entries), &of(&log(&[1; 900], "alike"))), "after {sessions}");
+        }
+    }
+
+    #[test]
     fn a_peer_becomes_a_stranger_when_this_member_commits_another_entry() {
         let (entries, ours) = (log(&[1; 3], "x"), History::default());
         assert!(!differ(&ours, &of(&log(&[1; 900], "y"))));
@@ -455,7 +472,10 @@ mod tests {
         assert_eq!((load(7), load(8)), (history.lock().outline(), Vec::new()));
         let mut bytes = std::fs::read(dir.join(HISTORY_FILE)).unwrap();
         let command = postcard::to_stdvec(&crc32c::crc32c(b"x")).unwrap();
-        assert_eq!(bytes[8..], [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 0, 3, 4, 0]].concat());
+        assert_eq!(
+            bytes[8..],
+            [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 1], &command, &[3, 4, 0]].concat()
+        );
         bytes[12] ^= 1;
         std::fs::write(dir.join(HISTORY_FILE), bytes).unwrap();
         std::fs::remove_file(dir.join(HISTORY_COPY_FILE)).unwrap();
@@ -478,9 +498,19 @@ mod tests {
     }
 
     #[test]
+    fn an_old_release_compares_the_newest_marks() {
+        let history = of(&log(&Vec::from_iter(1..1_000), "x"));
+        let sent = history.news(&mut None).unwrap();
+        assert_eq!(sent.len(), MARKS_MAX);
+        assert!(history.outline().0.ends_with(&sent[..MARKS_OF_OLD_RELEASE]));
+    }
+
+    #[test]
     fn the_longest_outline_fits_into_the_file() {
-        let terms: Vec<u64> = (0..2_000).map(|number| u64::MAX / 4 + number / 2).collect();
-        let (temporary, history) = (tempfile::tempdir().unwrap(), of(&log(&terms, "x")));
+        let (temporary, history) = (tempfile::tempdir().unwrap(), History::default());
+        for index in u64::MAX - 2_000..u64::MAX {
+            history.lock().mark(LogId { term: Term(u64::MAX), index: Index(index) }, Some(u32::MAX));
+        }
         history.store(&RealDisk, temporary.path(), u64::MAX).unwrap();
         assert_eq!(History::load(&RealDisk, temporary.path(), u64::MAX).lock().marks.len(), MARKS_MAX);
     }
