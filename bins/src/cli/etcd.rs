@@ -293,6 +293,7 @@ impl EtcdArgs {
         member: Option<NodeId>,
     ) -> Result<Overrides, ConfigError> {
         let is_timed = self.heartbeat_interval.is_some() || self.election_timeout.is_some();
+        let has_shortest_heartbeat = self.heartbeat_interval.is_some_and(|ms| ms <= HEARTBEAT_MS_MIN);
         let settings = Overrides {
             log_level: self.log_level.clone(),
             http_listen: self.http.listen_client_http_urls.clone(),
@@ -305,7 +306,7 @@ impl EtcdArgs {
                 .or(is_timed.then_some(100)),
             election_ms: self
                 .election_timeout
-                .map(|ms| ms.max(3 * HEARTBEAT_MS_MIN))
+                .map(|ms| if has_shortest_heartbeat { ms.max(3 * HEARTBEAT_MS_MIN) } else { ms })
                 .or(is_timed.then_some(1000)),
             watch_progress_ms: self.watch_progress()?,
             // As in etcd, 0 stands for the default.

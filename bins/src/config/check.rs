@@ -36,12 +36,16 @@ impl NodeConfig {
         if self.timeouts.watch_progress_ms == 0 {
             return wrong("timeouts.watch_progress_ms must be at least 1".into());
         }
+        let election_ms_max = u64::from(u32::MAX / 2) * TICK_MS;
+        if election_ms > election_ms_max {
+            return wrong(format!("timeouts.election_ms ({election_ms}) must be at most {election_ms_max}"));
+        }
         if failover_ms > election_ms {
             return wrong(format!(
                 "timeouts.failover_ms ({failover_ms}) must not be more than timeouts.election_ms ({election_ms})"
             ));
         }
-        if heartbeat_ms < TICK_MS || election_ms < 3 * heartbeat_ms {
+        if heartbeat_ms < TICK_MS || election_ms < heartbeat_ms.saturating_mul(3) {
             return wrong(format!(
                 "timeouts.election_ms ({election_ms}) must be at least three times timeouts.heartbeat_ms \
                  ({heartbeat_ms}), and that at least {TICK_MS}"

@@ -264,4 +264,8 @@ fn values_can_be_written_in_many_ways() {
                  --force-new-cluster=No --max-txn-ops 0 --initial-cluster-state NEW";
     assert_eq!(config(typed).unwrap(), config(plain).unwrap());
     assert!(config("--heartbeat-interval 1 --election-timeout 5").is_ok(), "etcd starts with these");
+    for ms in [0, 1_u64 << 60] {
+        let error = config(&format!("--election-timeout {ms}")).err().unwrap();
+        assert!(format!("{error:?}").contains(&format!("election_ms ({ms})")), "{error}");
+    }
 }
