@@ -262,8 +262,8 @@ impl Sessions {
         }
         let forgotten = Response::Refused(Refusal::ResponseForgotten { request: stamp.request });
         if stamp.request < session.acked_below {
-            // A command that acknowledges its own number is no repetition.
-            if stamp.request >= stamp.acked_below {
+            let is_acknowledgement = stamp.request < stamp.acked_below;
+            if !is_acknowledgement {
                 raft::sometimes!("sessions/repeated-after-acknowledgement");
             }
             return Admission::Answer(forgotten);

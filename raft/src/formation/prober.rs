@@ -131,6 +131,7 @@ impl Prober {
                 }
                 _ if is_last => {
                     // A peer that has stopped during the probe looks like 0.2.0, whose word on a removal is believed unchecked.
+                    // So check that it still answers.
                     if peer.says_removed {
                         self.identify(address).await?;
                     }

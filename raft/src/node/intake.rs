@@ -13,7 +13,7 @@ const ROOM_PATIENCE_TIMEOUTS: u32 = 4;
 
 /// Until a quorum answers, it is assumed to have an eighth of the low limit to spare. That fits between a follower's low and critical
 /// limits, and lets small commands go on right after an election.
-const LOW_LIMIT_PER_ASSUMED_BYTE: u64 = 8;
+const ASSUMED_SPACE_DIVISOR: u64 = 8;
 
 impl<S: StateMachine> EventLoop<S> {
     /// Passes a message to the core, without the entries that the disk has no space for. To the core, those are lost, so the leader
@@ -182,7 +182,7 @@ impl<S: StateMachine> EventLoop<S> {
             None if low_bytes == 0 || crate::mutant!("response-before-reports") => {
                 QuorumSpace::Assumed(u64::MAX)
             }
-            None => QuorumSpace::Assumed(low_bytes / LOW_LIMIT_PER_ASSUMED_BYTE),
+            None => QuorumSpace::Assumed(low_bytes / ASSUMED_SPACE_DIVISOR),
         }
     }
 

@@ -324,10 +324,13 @@ impl Discovery<'_> {
         match step {
             Step::Exit => self.unlisted().to_string(),
             Step::Wait(why) => format!("{why}{silent}"),
-            Step::AwaitProof => String::from(
-                "waiting for the members that have removed this one, because they have committed less. If this lasts, the cluster \
+            Step::AwaitProof if let Some(peer) = view.sights.iter().find(|it| it.has_committed_less) => {
+                format!(
+                    "waiting for the member at {}, which has removed this one but has committed less. If this lasts, the cluster \
                  may lack writes of this member: stop this member, and compare its directory with the cluster by `raftkv conflict`",
-            ),
+                    peer.address
+                )
+            }
             _ if view.own == LocalState::Backup && view.sights.iter().any(|it| it.cluster.is_some()) => {
                 String::from(
                     "this node has restored a backup, but a cluster answers. To join that, empty the data directory and start again. \

@@ -146,7 +146,7 @@ impl Recoverer {
             (Verdict::UsedUp, None) => next_marker = marker,
             (Verdict::UsedUp, Some(_)) => {
                 tracing::warn!(
-                    "{flag} is ignored, because the last start had it too; remove it. To recover again, start once without it, or run \
+                    "{flag} is ignored, because the last start was told to recover too; remove it. To recover again, start once without it, or run \
                      `raftkv recover`"
                 );
                 next_marker = marker;

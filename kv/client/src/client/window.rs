@@ -150,7 +150,7 @@ impl Window {
         if acknowledges { self.acknowledgement() } else { CommandBody::KeepAlive { session: self.session } }
     }
 
-    /// Only an operation has a stamp with `acked_below`. So this is one with the number 0, which every release takes for a late copy of an
+    /// A keep-alive cannot carry `acked_below`, so this is an operation with the number 0. Every release takes it for a late copy of an
     /// acknowledged request: it reads the stamp, and executes nothing.
     fn acknowledgement(&self) -> CommandBody {
         let state = self.state();

@@ -5,7 +5,7 @@
 //! and counts the members that replicate it.
 //!
 //! On full disks, a change must only keep what still works. One look does not show that, because a voter may be silent for a moment. So the
-//! check then takes all of its time, and requires the most that has worked at any look.
+//! check requires the most that has worked at any look, and ends early only if all writes would work after the change.
 //!
 //! A learner that has received the log does not know yet how much space that leaves. So if the new majority needs it, it counts only
 //! once it has reported that it has measured its disk. A caller without the members' reports cannot see that.

@@ -159,7 +159,7 @@ impl ClusterHealth {
         QuorumState { answering: &quorum.answering - &self.critical, ..quorum.clone() }
     }
 
-    /// What works now, with all members that answer. One that is merely slow to confirm must not lower what a change has to keep.
+    /// What works now, with all members that answer. It ignores `confirmed`: a member that is merely slow must not lower what a change has to keep.
     pub(super) fn possible_writes(&self, configuration: &Configuration) -> Writes {
         let now = QuorumState::of(configuration, &self.answering());
         if self.storing(&now).may_fail().is_some() {

@@ -36,7 +36,7 @@ pub struct Arguments {
     timeout: Duration,
 }
 
-/// No output may overwrite the plan or another output.
+/// The page and the history may not overwrite the plan, and no two outputs may have the same path.
 fn check_outputs(arguments: &Arguments) -> Result<(), Box<dyn std::error::Error>> {
     let Arguments { run, save_plan, history, html, .. } = arguments;
     for output in [html, history].into_iter().flatten() {
