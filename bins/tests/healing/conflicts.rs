@@ -58,6 +58,26 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
     pods.expect_key("deleted");
 }
 
+#[test]
+fn a_copy_of_a_running_member_halts_and_never_takes_its_place() {
+    let mut pods = Pods::started(&[]);
+    pods.processes[1] = None;
+    assert!(Command::new("cp").arg("-a").args([pods.volume(1), pods.volume(3)]).status().unwrap().success());
+    std::os::unix::fs::symlink(pods.volume(1), pods.volume(4)).unwrap();
+    pods.start(1, &[]);
+    pods.wait_for_voters(3, &[]);
+    pods.list(5);
+    pods.expect_hold(3, "is a copy");
+
+    // This one has the very directory of the member.
+    pods.start(4, &[]);
+    let message = pods.refusal(4);
+    assert!(message.contains("another process") && !pods.volume(1).join("CONFLICT").exists(), "{message}");
+
+    pods.processes[1] = None;
+    pods.expect_hold(3, "is a copy");
+}
+
 /// The old disk has forgotten its vote. So the entries of both sides have the same terms and indexes.
 #[test]
 fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {

@@ -176,6 +176,10 @@ impl Supervisor {
             }
             Step::Stop(conflict) => {
                 crate::sometimes!("healing/conflict");
+                if conflict.cause == Cause::Copied {
+                    // This fails if the original runs in this very directory, which must then get no marker.
+                    self.on_disk(|disk, dir| disk.lock_dir(dir).map(drop).map_err(at(dir))).await?;
+                }
                 return Err(HealingError::Conflict { path, hold: self.store_halt_marker(conflict).await? });
             }
             Step::Stay | Step::Serve => match self.halt_marker().await? {
@@ -193,7 +197,11 @@ impl Supervisor {
     }
 
     async fn store_halt_marker(&self, conflict: &Conflict) -> Result<HaltMarker, StartError> {
-        let marker = HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() };
+        let marker = match conflict.cause {
+            // A copy stays outdated, whatever becomes of its original.
+            Cause::Copied => HaltMarker::for_good(conflict.to_string()),
+            _ => HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() },
+        };
         let incarnation = self.identity().await?.map_or(0, |it| it.incarnation);
         let store = || {
             let marker = marker.clone();

@@ -31,12 +31,12 @@ pub(crate) enum Departure {
     /// Somebody says that it was removed, or that a recovery has replaced its cluster. That is checked once it has stopped.
     #[default]
     Removed,
-    /// It must not run beside another cluster.
+    /// It must not run beside another cluster, or beside the member of which it is a copy.
     SplitBrain(Conflict),
 }
 
 impl Supervisor {
-    /// Without self-healing, an ordinary restart probes nobody. But a member that has never run, was recovered, or has halted, could
+    /// Without self-healing, an ordinary restart looks for no other cluster. But a member that has never run, was recovered, or has halted, could
     /// be one side of a split brain.
     pub(crate) async fn check_before_start(&self) -> Result<(), HealingError> {
         // The node reports a damaged identity, or repairs it.
@@ -48,6 +48,17 @@ impl Supervisor {
             self.change_files(&self.decide(&view)).await?;
         }
         Ok(())
+    }
+
+    /// Halts a copy that has no self-healing and takes its id from its data directory. With fixed ids, the new member's id refuses it.
+    pub(super) async fn halt_if_copied(&self) -> Result<(), HealingError> {
+        // The node reports a damaged identity, or repairs it.
+        let Ok(Some(identity)) = self.identity().await else { return Ok(()) };
+        let peers = self.probe_briefly(&self.list().await?, &identity).await;
+        match decide::copy_of_running_member(&peers) {
+            Some(conflict) => self.change_files(&Step::Stop(conflict)).await,
+            None => Ok(()),
+        }
     }
 
     /// Waits until the node has `stopped`, or must leave. With self-healing, it meanwhile changes the members through `leader`.

@@ -75,6 +75,9 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
+        if disk.is_member() {
+            supervisor.halt_if_copied().await.map_err(StartError::from)?;
+        }
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }
     Ok(supervisor)

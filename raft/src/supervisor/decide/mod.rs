@@ -13,7 +13,8 @@
 //! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
-//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends instead of a quarantine. |
+//! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
+//! | a copy of a running member's data | `with_data` | It halts for good. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
@@ -75,7 +76,7 @@ pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
-pub(crate) use with_data::fence_to_remember;
+pub(crate) use with_data::{copy_of_running_member, fence_to_remember};
 pub(crate) use write_pause::{WritePause, write_pause};
 
 /// The decisions of one process.
@@ -195,6 +196,16 @@ mod tests {
             assert_eq!(step(own.clone(), std::slice::from_ref(&behind)), Step::AwaitProof);
             assert_eq!(step(own, &[behind.clone(), level.clone()]), Step::SetAside);
         }
+    }
+
+    #[test]
+    fn only_the_other_members_say_which_twin_is_the_copy() {
+        let member = |id| ProbedPeer::new(String::new(), NodeId(id), Some(7));
+        let twin = ProbedPeer { is_twin: true, ..member(1) };
+        let witness = ProbedPeer { expects_twin: true, ..member(2) };
+        assert_eq!(copy_of_running_member(std::slice::from_ref(&twin)), None);
+        assert_eq!(copy_of_running_member(&[twin.clone(), witness.clone(), member(3)]), None);
+        assert_eq!(copy_of_running_member(&[twin, witness]).unwrap().cause, Cause::Copied);
     }
 
     #[test]

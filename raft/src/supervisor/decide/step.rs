@@ -200,6 +200,8 @@ pub enum Cause {
     NotWanted,
     /// A recovery has replaced the member's cluster, and the member has ended with its files in place.
     Fenced,
+    /// The same member runs at another address, so this data directory is a copy.
+    Copied,
 }
 
 impl Conflict {
@@ -231,6 +233,12 @@ impl fmt::Display for Conflict {
             Cause::OtherHistory => f.write_str(
                 "the members that have removed this one have committed other entries. That happens if the disk of another member is put \
                  back to an earlier state",
+            ),
+            Cause::Copied => write!(
+                f,
+                "its data directory is a copy of that of the member that runs at {at}. The copy is outdated, so move all of its files \
+                 elsewhere, and do not start from them. A new member needs an empty directory, and one that moves must stay stopped \
+                 once it is copied"
             ),
             Cause::NotWanted => {
                 write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")

@@ -10,6 +10,7 @@
 //!   decision, following its advice is enough for that.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
 
+mod copies;
 mod flags;
 mod full_disks;
 mod growth;
@@ -137,6 +138,7 @@ impl<S: Service> Operator<'_, S> {
             Act::ShortList => self.short_list().await,
             Act::MisspellList => self.misspell_list().await,
             Act::CopyName => self.copy_name().await,
+            Act::CopyVolume => self.copy_volume().await,
             Act::StrayVolume => self.stray_volume().await,
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,

@@ -93,6 +93,8 @@ pub enum Act {
     CutSites,
     /// Members that a recovery has fenced restart while the recovered one is down, without self-healing.
     RestartFenced,
+    /// A pod starts with a copy of the volume of another member, which runs.
+    CopyVolume,
 }
 
 impl Act {
