@@ -48,6 +48,10 @@ const OUTLINES_MAX: usize = 128;
 /// seven members, the entry after them is still a sample. It may be the only write of its term.
 const SAMPLES: [u64; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 16, 64];
 
+/// Only these samples make the member send its whole outline again, because that delays the appends behind it. The others go along, and
+/// with the first message of each connection.
+const ANNOUNCED_SAMPLES: [u64; 4] = [1, 4, 16, 64];
+
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
@@ -120,7 +124,7 @@ struct State {
     marks: VecDeque<Mark>,
     /// The last committed entry.
     head: LogId,
-    /// Counts the changes of `marks`.
+    /// Counts the new marks, except samples that are not [announced](ANNOUNCED_SAMPLES).
     version: u64,
     /// The last outline of each peer. A later mark of this member may contradict it.
     outlines: BTreeMap<NodeId, Vec<Mark>>,
@@ -135,7 +139,10 @@ impl State {
         if self.marks.back().is_none_or(|last| last.id.index < id.index) && id.index > Index::ZERO {
             self.marks.push_back(Mark { id, checksum });
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX));
-            self.version += 1;
+            let offset = id.index.0 - self.term_start().unwrap_or(id.index).0;
+            if checksum.is_none() || ANNOUNCED_SAMPLES.contains(&offset) {
+                self.version += 1;
+            }
         }
     }
 
@@ -320,7 +327,7 @@ impl History {
         Outline(self.lock().outline())
     }
 
-    /// Changes when there is a new mark.
+    /// Changes when a new mark is to be stored and sent.
     pub(crate) fn version(&self) -> u64 {
         self.lock().version
     }
@@ -495,6 +502,18 @@ mod tests {
             std::fs::remove_file(path).unwrap();
             assert_eq!(History::open(&RealDisk, dir, 7).unwrap().outline(), history.outline());
         }
+    }
+
+    #[test]
+    fn a_term_sends_the_outline_only_five_times() {
+        let history = History::default();
+        let mut sent = None;
+        let mut sent_after = Vec::new();
+        for entry in log(&[1; 99], "x") {
+            history.extend(std::slice::from_ref(&entry));
+            sent_after.extend(history.news(&mut sent).map(|_| entry.index.0));
+        }
+        assert_eq!(sent_after, [1, 2, 5, 17, 65]);
     }
 
     #[test]
