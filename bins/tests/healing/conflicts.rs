@@ -1,7 +1,7 @@
 //! Histories conflict. A member stops with its data in place, and `raftkv conflict` shows what each side has.
 
 use raft::codec::{decode_body, encode_frame, first_frame};
-use raft::core::LogId;
+use raft::core::{Index, LogId, Term};
 use raft::identity::ClusterId;
 
 use super::*;
@@ -86,28 +86,30 @@ fn the_intact_member_stops_if_an_old_disk_elects_a_second_leader_of_its_term() {
 
 /// A member has no samples of entries that it got in a snapshot, and one of 0.2.0 has no outline at all.
 #[test]
-fn the_states_show_a_second_leader_of_a_term_if_the_outline_of_the_history_is_lost() {
+fn the_states_show_a_second_leader_of_a_term_if_the_outline_has_no_samples() {
     elect_a_second_leader_of_a_term(false);
 }
 
-fn elect_a_second_leader_of_a_term(has_outline: bool) {
-    assert!((0..5).any(|_| try_a_second_leader(has_outline)), "the two sides never had the same term");
+fn elect_a_second_leader_of_a_term(has_samples: bool) {
+    assert!((0..10).any(|_| try_a_second_leader(has_samples)), "the two sides never had the same term");
 }
 
-fn newest_term(pods: &Pods) -> u64 {
-    pods.wait("a member tells its term", || {
+fn highest(pods: &Pods, field: &str) -> u64 {
+    pods.wait("a member tells its status", || {
         let status: Value = serde_json::from_slice(&pods.raftkv(&["status", "--json"]).stdout).ok()?;
-        status["nodes"].as_array()?.iter().filter_map(|node| node["term"].as_u64()).max()
+        status["nodes"].as_array()?.iter().filter_map(|node| node[field].as_u64()).max()
     })
 }
 
 /// Deleting the files would not do: a start takes the marks after the last stored one from the log.
-fn remove_samples(volume: &std::path::Path) {
+fn remove_samples(volume: &std::path::Path, applied: LogId) {
     for path in ["history", "history.copy"].map(|name| volume.join(name)) {
         let stored = std::fs::read(&path).unwrap();
         let mut outline: (u32, u64, Vec<(LogId, Option<u32>)>) =
             decode_body(first_frame(&stored, u32::MAX).unwrap().unwrap()).unwrap();
         outline.2.iter_mut().for_each(|(_, checksum)| *checksum = None);
+        outline.2.retain(|(id, _)| *id != applied);
+        outline.2.push((applied, None));
         let mut bytes = bytes::BytesMut::new();
         encode_frame(&outline, u32::MAX, &mut bytes).unwrap();
         std::fs::write(path, bytes).unwrap();
@@ -115,7 +117,7 @@ fn remove_samples(volume: &std::path::Path) {
 }
 
 /// Returns false if a split vote has given the two sides different terms.
-fn try_a_second_leader(has_outline: bool) -> bool {
+fn try_a_second_leader(has_samples: bool) -> bool {
     let mut pods = Pods::started(&["--self-healing"]);
     pods.put("both");
     pods.wait("m2 leads", || {
@@ -129,24 +131,28 @@ fn try_a_second_leader(has_outline: bool) -> bool {
     pods.processes[2] = None;
     pods.start(1, &[]);
     pods.put("lost");
-    let term = newest_term(&pods);
-    if !has_outline {
+    let term = highest(&pods, "term");
+    if !has_samples {
         // A checkpoint comes within 5 s. Without it, the member would outline the entries again as it applies them.
         run(sleep_ms(8_000));
     }
+    let applied = LogId { term: Term(highest(&pods, "term")), index: Index(highest(&pods, "applied")) };
     pods.processes[0] = None;
-    if !has_outline {
-        remove_samples(&pods.volume(0));
+    if applied.term != Term(term) {
+        return false;
+    }
+    if !has_samples {
+        remove_samples(&pods.volume(0), applied);
     }
     pods.wipe(1);
     std::fs::rename(old, pods.volume(1)).unwrap();
     (1..3).for_each(|pod| pods.start(pod, &[]));
     (0..20).for_each(|number| pods.put(&format!("later{number}")));
-    if newest_term(&pods) != term {
+    if highest(&pods, "term") != term {
         return false;
     }
 
-    pods.expect_hold(0, if has_outline { "put back to an earlier state" } else { "its state differs" });
+    pods.expect_hold(0, if has_samples { "put back to an earlier state" } else { "its state differs" });
     pods.expect_hold(0, "put back to an earlier state");
     assert!(stdout(&pods.conflict(0, &["--limit=0"])).contains("lost "));
     pods.processes.fill_with(|| None);
