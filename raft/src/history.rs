@@ -36,21 +36,13 @@ const FORMAT: u32 = 1;
 const FILE_BYTES_MAX: u32 = 16 << 10;
 
 /// Enough for the last 42 terms that had a leader.
-const MARKS_MAX: usize = 512;
-
-/// Release 0.3.0 compares only this many marks from the start of a message, in any order.
-const MARKS_OF_OLD_RELEASE: usize = 257;
+const MARKS_MAX: usize = 256;
 
 /// Of how many peers the outlines are kept. The lowest ids are those of the oldest members.
 const OUTLINES_MAX: usize = 128;
 
-/// Which entries after the first one of a term get a mark. Each member may first open a session, and those entries look alike. With up to
-/// seven members, the entry after them is still a sample. It may be the only write of its term.
-const SAMPLES: [u64; 10] = [1, 2, 3, 4, 5, 6, 7, 8, 16, 64];
-
-/// Only these samples make the member send its whole outline again, because that delays the appends behind it. The others go along, and
-/// with the first message of each connection.
-const ANNOUNCED_SAMPLES: [u64; 4] = [1, 4, 16, 64];
+/// Which entries after the first one of a term get a mark.
+const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +86,7 @@ fn is_sample(index: Index, term_start: Option<Index>) -> bool {
 pub struct Outline(Vec<Mark>);
 
 impl Outline {
-    /// The outline of a stopped member with this incarnation, whose entries up to `committed` are committed. It does not read the log.
+    /// That of a stopped member with this incarnation, whose entries up to `committed` are committed. It does not read the log.
     #[must_use]
     pub fn load(disk: &dyn Disk, dir: &Path, incarnation: u64, committed: LogId) -> Self {
         let history = History::load(disk, dir, incarnation);
@@ -124,7 +116,7 @@ struct State {
     marks: VecDeque<Mark>,
     /// The last committed entry.
     head: LogId,
-    /// Counts the new marks, except samples that are not [announced](ANNOUNCED_SAMPLES).
+    /// Counts the changes of `marks`.
     version: u64,
     /// The last outline of each peer. A later mark of this member may contradict it.
     outlines: BTreeMap<NodeId, Vec<Mark>>,
@@ -139,10 +131,7 @@ impl State {
         if self.marks.back().is_none_or(|last| last.id.index < id.index) && id.index > Index::ZERO {
             self.marks.push_back(Mark { id, checksum });
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX));
-            let offset = id.index.0 - self.term_start().unwrap_or(id.index).0;
-            if checksum.is_none() || ANNOUNCED_SAMPLES.contains(&offset) {
-                self.version += 1;
-            }
+            self.version += 1;
         }
     }
 
@@ -327,7 +316,7 @@ impl History {
         Outline(self.lock().outline())
     }
 
-    /// Changes when a new mark is to be stored and sent.
+    /// Changes when there is a new mark.
     pub(crate) fn version(&self) -> u64 {
         self.lock().version
     }
@@ -335,13 +324,9 @@ impl History {
     /// What to send to a peer that has got the outline of version `sent`, if any.
     pub(crate) fn news(&self, sent: &mut Option<u64>) -> Option<Vec<Mark>> {
         let state = self.lock();
-        if sent.replace(state.version) == Some(state.version) {
-            return None;
-        }
-        let mut marks = state.outline();
-        let newest = marks.len().min(MARKS_OF_OLD_RELEASE);
-        marks.rotate_right(newest);
-        (!marks.is_empty()).then_some(marks)
+        (sent.replace(state.version) != Some(state.version))
+            .then(|| state.outline())
+            .filter(|it| !it.is_empty())
     }
 
     /// Compares a peer's outline with this one. Returns an entry at which they differ.
@@ -454,15 +439,6 @@ mod tests {
     }
 
     #[test]
-    fn the_only_write_of_a_term_shows_after_the_sessions_of_up_to_seven_members() {
-        for sessions in 0..=7 {
-            let mut entries = log(&vec![1; 2 + sessions], "alike");
-            entries.last_mut().unwrap().payload = Payload::Command("put".into());
-            assert!(differ(&of(&entries), &of(&log(&[1; 900], "alike"))), "after {sessions}");
-        }
-    }
-
-    #[test]
     fn a_peer_becomes_a_stranger_when_this_member_commits_another_entry() {
         let (entries, ours) = (log(&[1; 3], "x"), History::default());
         assert!(!differ(&ours, &of(&log(&[1; 900], "y"))));
@@ -479,10 +455,7 @@ mod tests {
         assert_eq!((load(7), load(8)), (history.lock().outline(), Vec::new()));
         let mut bytes = std::fs::read(dir.join(HISTORY_FILE)).unwrap();
         let command = postcard::to_stdvec(&crc32c::crc32c(b"x")).unwrap();
-        assert_eq!(
-            bytes[8..],
-            [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 1], &command, &[3, 4, 0]].concat()
-        );
+        assert_eq!(bytes[8..], [&[1, 7, 4, 1, 1, 0, 1, 2, 1][..], &command, &[1, 3, 0, 3, 4, 0]].concat());
         bytes[12] ^= 1;
         std::fs::write(dir.join(HISTORY_FILE), bytes).unwrap();
         std::fs::remove_file(dir.join(HISTORY_COPY_FILE)).unwrap();
@@ -505,31 +478,9 @@ mod tests {
     }
 
     #[test]
-    fn a_term_sends_the_outline_only_five_times() {
-        let history = History::default();
-        let mut sent = None;
-        let mut sent_after = Vec::new();
-        for entry in log(&[1; 99], "x") {
-            history.extend(std::slice::from_ref(&entry));
-            sent_after.extend(history.news(&mut sent).map(|_| entry.index.0));
-        }
-        assert_eq!(sent_after, [1, 2, 5, 17, 65]);
-    }
-
-    #[test]
-    fn an_old_release_compares_the_newest_marks() {
-        let history = of(&log(&Vec::from_iter(1..1_000), "x"));
-        let sent = history.news(&mut None).unwrap();
-        assert_eq!(sent.len(), MARKS_MAX);
-        assert!(history.outline().0.ends_with(&sent[..MARKS_OF_OLD_RELEASE]));
-    }
-
-    #[test]
     fn the_longest_outline_fits_into_the_file() {
-        let (temporary, history) = (tempfile::tempdir().unwrap(), History::default());
-        for index in u64::MAX - 2_000..u64::MAX {
-            history.lock().mark(LogId { term: Term(u64::MAX), index: Index(index) }, Some(u32::MAX));
-        }
+        let terms: Vec<u64> = (0..2_000).map(|number| u64::MAX / 4 + number / 2).collect();
+        let (temporary, history) = (tempfile::tempdir().unwrap(), of(&log(&terms, "x")));
         history.store(&RealDisk, temporary.path(), u64::MAX).unwrap();
         assert_eq!(History::load(&RealDisk, temporary.path(), u64::MAX).lock().marks.len(), MARKS_MAX);
     }
