@@ -410,7 +410,8 @@ impl Asking<'_> {
                 | Answer::Refuse(_)
                 | Answer::Probed(_)
                 | Answer::Found { .. }
-                | Answer::Looked { .. },
+                | Answer::Looked { .. }
+                | Answer::Located(_),
             ) => Ok(Meaning::Nothing("its answer is invalid".to_owned())),
             Err(DialError::Refused(Refusal::WrongIncarnation { expected })) => Err(self.wiped(by, expected)),
             Err(DialError::Refused(Refusal::Removed)) => {

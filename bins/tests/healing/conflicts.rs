@@ -67,7 +67,7 @@ fn a_copy_of_a_running_member_halts_and_never_takes_its_place() {
     pods.start(1, &[]);
     pods.wait_for_voters(3, &[]);
     pods.list(5);
-    pods.expect_hold(3, "is a copy");
+    pods.expect_hold(3, "another copy");
 
     // This one has the very directory of the member.
     pods.start(4, &[]);
@@ -75,7 +75,7 @@ fn a_copy_of_a_running_member_halts_and_never_takes_its_place() {
     assert!(message.contains("another process") && !pods.volume(1).join("CONFLICT").exists(), "{message}");
 
     pods.processes[1] = None;
-    pods.expect_hold(3, "is a copy");
+    pods.expect_hold(3, "another copy");
 }
 
 /// The old disk has forgotten its vote. So the entries of both sides have the same terms and indexes.

@@ -10,7 +10,7 @@ use crate::net::SharedNet;
 use crate::snapshot::Origin;
 use crate::supervisor::decide::{Parent, ProbedPeer};
 use crate::transport::dial::{DialError, dial};
-use crate::transport::handshake::{Answer, Hello, Purpose, Refusal};
+use crate::transport::handshake::{Answer, Hello, Location, Purpose, Refusal};
 use crate::transport::{Found, PeerOptions, Probe, find};
 
 pub use crate::supervisor::decide::NO_ID;
@@ -154,6 +154,19 @@ impl Prober {
     pub(crate) async fn lacks_backup(&self, address: &str) -> bool {
         let answer = self.ask(address, &Hello::anonymous(NO_ID, NO_ID, Purpose::Look)).await;
         matches!(answer, Ok(Answer::Looked { last: None, .. }))
+    }
+
+    /// What the node at `address` knows about the place of the member with this identity.
+    pub(crate) async fn locate(&self, address: &str, identity: &Identity) -> Option<Location> {
+        let hello = Hello {
+            cluster: Some(identity.cluster.as_ref()?.cluster),
+            incarnation: identity.incarnation,
+            ..Hello::anonymous(identity.member, NO_ID, Purpose::Locate)
+        };
+        match self.ask(address, &hello).await {
+            Ok(Answer::Located(location)) => Some(location),
+            _ => None,
+        }
     }
 
     async fn ask(&self, address: &str, hello: &Hello) -> Result<Answer, DialError> {

@@ -154,6 +154,16 @@ impl<E: StartFailure> StartFailure for Failure<E> {
 /// Why a process ends before its first node.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
+    /// Another process runs as this member, and has no leader.
+    #[error(
+        "the same member already runs at {}, from another copy of this data directory. Only one may run: keep the copy that has \
+         worked in the cluster last, and stop the other one for good",
+        .address.escape_debug()
+    )]
+    Twin {
+        /// Where it has answered.
+        address: String,
+    },
     /// It would wait for ever.
     #[error(transparent)]
     DeadEnd(#[from] DeadEnd),

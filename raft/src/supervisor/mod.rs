@@ -14,6 +14,7 @@
 //! | `discovery` | with self-healing: probes the list until the member knows whether it bootstraps or joins |
 //! | `monitor` | notices a removal or a second cluster while the member runs |
 //! | `probe`, `containment` | what the others answer, and whether they have all writes of this disk |
+//! | `twins` | looks for another process with a copy of this data directory |
 //! | `quarantine` | moves the files of a removed member aside |
 //! | `space_wait` | lets a marker or a quarantine wait for disk space |
 //! | `reconcile`, `growth` | with self-healing: the leader's changes of members, and readiness while the cluster is too small |
@@ -51,6 +52,7 @@ mod reconcile;
 mod recover;
 mod run;
 mod space_wait;
+mod twins;
 
 use std::io;
 use std::path::Path;
@@ -176,10 +178,6 @@ impl Supervisor {
             }
             Step::Stop(conflict) => {
                 crate::sometimes!("healing/conflict");
-                if conflict.cause == Cause::Copied {
-                    // This fails if the original runs in this very directory, which must then get no marker.
-                    self.on_disk(|disk, dir| disk.lock_dir(dir).map(drop).map_err(at(dir))).await?;
-                }
                 return Err(HealingError::Conflict { path, hold: self.store_halt_marker(conflict).await? });
             }
             Step::Stay | Step::Serve => match self.halt_marker().await? {

@@ -31,8 +31,8 @@ pub(crate) enum Departure {
     /// Somebody says that it was removed, or that a recovery has replaced its cluster. That is checked once it has stopped.
     #[default]
     Removed,
-    /// It must not run beside another cluster, or beside the member of which it is a copy.
-    SplitBrain(Conflict),
+    /// It must not run beside another cluster, or beside its twin.
+    Halt(Conflict),
 }
 
 impl Supervisor {
@@ -48,17 +48,6 @@ impl Supervisor {
             self.change_files(&self.decide(&view)).await?;
         }
         Ok(())
-    }
-
-    /// Halts a copy that has no self-healing and takes its id from its data directory. With fixed ids, the new member's id refuses it.
-    pub(super) async fn halt_if_copied(&self) -> Result<(), HealingError> {
-        // The node reports a damaged identity, or repairs it.
-        let Ok(Some(identity)) = self.identity().await else { return Ok(()) };
-        let peers = self.probe_briefly(&self.list().await?, &identity).await;
-        match decide::copy_of_running_member(&peers) {
-            Some(conflict) => self.change_files(&Step::Stop(conflict)).await,
-            None => Ok(()),
-        }
     }
 
     /// Waits until the node has `stopped`, or must leave. With self-healing, it meanwhile changes the members through `leader`.
@@ -85,6 +74,7 @@ impl Supervisor {
                 _ => Ending::Stopped(reason),
             },
             departure = Box::pin(self.must_leave(raft)) => Ending::Departs(departure),
+            conflict = Box::pin(self.until_twin_has_its_place(raft)) => Ending::Departs(Departure::Halt(conflict)),
             never = Box::pin(heal) => match never {},
         }
     }
@@ -106,7 +96,7 @@ impl Supervisor {
                     crate::sometimes!("healing/removal-learned-from-list");
                     return Departure::Removed;
                 }
-                Some(Step::Stop(conflict)) => return Departure::SplitBrain(conflict),
+                Some(Step::Stop(conflict)) => return Departure::Halt(conflict),
                 _ => clock::sleep(&*self.clock, CHECK_INTERVAL).await,
             }
         }
@@ -156,7 +146,7 @@ impl Supervisor {
         drop(raft);
         shutdown.await;
         let step = match departure {
-            Departure::SplitBrain(conflict) => Step::Stop(conflict),
+            Departure::Halt(conflict) => Step::Stop(conflict),
             Departure::Removed => {
                 let is_removed = membership.committed && membership.configuration.removed.contains(&id);
                 let others = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);

@@ -66,6 +66,7 @@ pub(super) async fn prepare<P: Program>(
                 options.data_dir.display()
             );
         }
+        supervisor.refuse_start_beside_twin().await?;
         return Ok(supervisor);
     }
     if decide::would_hide_quarantine(disk, has_quarantine, options.join) {
@@ -74,10 +75,8 @@ pub(super) async fn prepare<P: Program>(
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
+    supervisor.refuse_start_beside_twin().await?;
     if matches!(intent.members, Members::ByAddress) {
-        if disk.is_member() {
-            supervisor.halt_if_copied().await.map_err(StartError::from)?;
-        }
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }
     Ok(supervisor)

@@ -21,7 +21,7 @@ use crate::node::start::origin;
 use crate::snapshot::{self, restore_dir};
 
 /// How long an ordinary restart waits for the others. The member probes again while it runs.
-const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Supervisor {
     pub(super) fn decide(&self, view: &View) -> Step {
@@ -49,7 +49,6 @@ impl Supervisor {
             let probes =
                 addresses.into_iter().map(|address| self.probe(address, &list, identity.as_ref(), timeout));
             let mut peers: Vec<ProbedPeer> = join_all(probes).await.into_iter().flatten().collect();
-            self.ask_about_twin(&mut peers, &list).await;
 
             // The files of a running member cannot be read.
             if let LocalState::Member(member) = &mut own
@@ -98,37 +97,7 @@ impl Supervisor {
         // A list without names has the addresses in their place.
         let name = (self.naming.read)(&context);
         peer.has_listed_name = list.get(&name) == Some(address) || list.get(address) == Some(address);
-        if let Some(Identity { member, cluster: Some(record), .. }) = identity {
-            // An answer with this member's name may be its own, by an alias of its address.
-            peer.is_twin = (peer.id, peer.cluster) == (*member, Some(record.cluster)) && name != self.name;
-        }
         Some(peer)
-    }
-
-    /// If a twin has answered, asks the other members which of the two is at the address in their configurations.
-    async fn ask_about_twin(&self, peers: &mut [ProbedPeer], list: &List) {
-        let Some(twin) = peers.iter().find(|peer| peer.is_twin).cloned() else { return };
-        let own_address = self.own_address(list);
-        for peer in peers.iter_mut().filter(|peer| peer.cluster == twin.cluster && peer.id != twin.id) {
-            let at_twin = self.prober.find(&peer.address, &twin.address).await;
-            // Without self-healing, the list does not have this member's address.
-            let is_unexpected_here = own_address.is_empty()
-                || self
-                    .prober
-                    .find(&peer.address, own_address)
-                    .await
-                    .is_ok_and(|it| it.member != Some(twin.id));
-            peer.expects_twin = is_unexpected_here && at_twin.is_ok_and(|it| it.member == Some(twin.id));
-        }
-    }
-
-    /// Probes the listed addresses as an ordinary restart does, and reads no log.
-    pub(super) async fn probe_briefly(&self, list: &List, identity: &Identity) -> Vec<ProbedPeer> {
-        let others = list.values().filter(|address| *address != self.own_address(list));
-        let probes = others.map(|address| self.probe(address, list, Some(identity), Some(RESTART_TIMEOUT)));
-        let mut peers: Vec<ProbedPeer> = join_all(probes).await.into_iter().flatten().collect();
-        self.ask_about_twin(&mut peers, list).await;
-        peers
     }
 
     /// If the peer's cluster has replaced or removed this member, finds out whether it has all of this member's writes.

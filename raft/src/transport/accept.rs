@@ -51,6 +51,7 @@ async fn serve(shared: Arc<Shared>, connection: NewConnection) {
             let mut accepted = shared.directory.accepted_nodes(peer);
             if let super::handshake::AcceptedNodes::Formed(members) = &mut accepted {
                 members.outline = shared.history.outline();
+                members.route = shared.route(peer);
             }
             accepted
         })
@@ -67,7 +68,12 @@ async fn serve(shared: Arc<Shared>, connection: NewConnection) {
             serve_program(&shared, &shared.opened_streams, &hello, streams::serve(&shared, accepted)).await;
         }
         // The answer to the hello was all that these needed.
-        Purpose::Formation { .. } | Purpose::Join | Purpose::Probe | Purpose::Find | Purpose::Look => {}
+        Purpose::Formation { .. }
+        | Purpose::Join
+        | Purpose::Probe
+        | Purpose::Find
+        | Purpose::Look
+        | Purpose::Locate => {}
     }
 }
 

@@ -53,7 +53,7 @@ impl Caller {
     pub(crate) fn peer_states(&self) -> Vec<PeerState> {
         let shared = self.shared();
         let state = |id| {
-            let tried = || shared.routes.candidates(id, &shared.routes.listed(id).unwrap_or_default());
+            let tried = || shared.route(id);
             let (address, reach) = match shared.link_state(id) {
                 LinkState::Connecting => (tried(), Reach::Unknown),
                 LinkState::Connected { address, .. } => (address, Reach::Reached),

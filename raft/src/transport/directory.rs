@@ -93,6 +93,7 @@ impl Directory {
             removed: entries.removed.clone(),
             has_leader: entries.has_leader,
             outline: crate::history::Outline::empty(),
+            route: String::new(),
             accepts_unknown: entries.unknown.len() < UNKNOWN_PEERS_MAX || entries.unknown.contains_key(&peer),
         })
     }

@@ -97,6 +97,14 @@ impl Shared {
         if may_meet_first_release { address::plain(&all).to_owned() } else { all }
     }
 
+    /// All addresses at which this node dials a member. For the node itself, those in its options.
+    pub(super) fn route(&self, member: NodeId) -> String {
+        if member == self.member() {
+            return self.address.clone();
+        }
+        self.routes.candidates(member, &self.routes.listed(member).unwrap_or_default())
+    }
+
     /// Records the addresses in the hello of a member that was accepted.
     pub(super) fn heard(&self, peer: NodeId, list: &str) {
         let mut entries = self.routes.lock();

@@ -14,7 +14,7 @@
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. |
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
-//! | a copy of a running member's data | `with_data` | It halts for good. |
+//! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
@@ -53,6 +53,7 @@ mod recovery_request;
 mod role;
 mod split_brain;
 mod step;
+mod twins;
 mod view;
 mod with_data;
 mod write_pause;
@@ -73,10 +74,11 @@ pub(crate) use recovery_request::{
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
+pub(crate) use twins::{Twin, twin_in_the_cluster};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
-pub(crate) use with_data::{copy_of_running_member, fence_to_remember};
+pub(crate) use with_data::fence_to_remember;
 pub(crate) use write_pause::{WritePause, write_pause};
 
 /// The decisions of one process.
@@ -196,16 +198,6 @@ mod tests {
             assert_eq!(step(own.clone(), std::slice::from_ref(&behind)), Step::AwaitProof);
             assert_eq!(step(own, &[behind.clone(), level.clone()]), Step::SetAside);
         }
-    }
-
-    #[test]
-    fn only_the_other_members_say_which_twin_is_the_copy() {
-        let member = |id| ProbedPeer::new(String::new(), NodeId(id), Some(7));
-        let twin = ProbedPeer { is_twin: true, ..member(1) };
-        let witness = ProbedPeer { expects_twin: true, ..member(2) };
-        assert_eq!(copy_of_running_member(std::slice::from_ref(&twin)), None);
-        assert_eq!(copy_of_running_member(&[twin.clone(), witness.clone(), member(3)]), None);
-        assert_eq!(copy_of_running_member(&[twin, witness]).unwrap().cause, Cause::Copied);
     }
 
     #[test]

@@ -200,7 +200,7 @@ pub enum Cause {
     NotWanted,
     /// A recovery has replaced the member's cluster, and the member has ended with its files in place.
     Fenced,
-    /// The same member runs at another address, so this data directory is a copy.
+    /// The same member works in the cluster at another address, from another copy of this data directory.
     Copied,
 }
 
@@ -236,9 +236,8 @@ impl fmt::Display for Conflict {
             ),
             Cause::Copied => write!(
                 f,
-                "its data directory is a copy of that of the member that runs at {at}. The copy is outdated, so move all of its files \
-                 elsewhere, and do not start from them. A new member needs an empty directory, and one that moves must stay stopped \
-                 once it is copied"
+                "the same member works in the cluster at {at}, from another copy of this data directory. This copy lacks what that one \
+                 has promised since, so it must not take its place, even if that one fails. A new member needs an empty directory"
             ),
             Cause::NotWanted => {
                 write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")

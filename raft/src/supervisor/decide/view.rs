@@ -227,10 +227,6 @@ pub struct ProbedPeer {
     pub has_other_history: bool,
     /// Whether it says *removed*, and its committed entries end before those of the member that probes.
     pub(crate) has_committed_less: bool,
-    /// Whether it is a *twin*: it has the cluster and the id of the member that probes, but another name.
-    pub(crate) is_twin: bool,
-    /// Whether its configuration has the member that probes at the address of the first twin, and not at its own.
-    pub(crate) expects_twin: bool,
     /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
     pub contains_own: bool,
     /// Whether its cluster has begun with the backup of the node that probes, and has no member at that node's address.
@@ -261,8 +257,6 @@ impl ProbedPeer {
             outline: Outline::empty(),
             has_other_history: false,
             has_committed_less: false,
-            is_twin: false,
-            expects_twin: false,
             contains_own: false,
             is_recovering: false,
             has_begun_with_own_backup: false,

@@ -18,12 +18,6 @@ impl LifeCycle {
         if !self.options.allows(own.cluster) {
             return Step::Stop(Conflict::of(Cause::NotWanted, own.cluster, &[]));
         }
-        // Only a name tells a twin's answer from this member's own. So without self-healing, `halt_if_copied` asks before it listens.
-        if self.options.heals
-            && let Some(conflict) = copy_of_running_member(&view.sights)
-        {
-            return Step::Stop(conflict);
-        }
         let is_listed = view.list.contains_key(&self.options.name);
         let step = match own.phase {
             Phase::Running { .. } => while_running(own, view, &self.options),
@@ -46,20 +40,6 @@ fn without_healing(step: Step, own: &MemberState) -> Step {
         Step::SetAside | Step::AwaitProof => Step::Serve,
         step => step,
     }
-}
-
-/// An operator may copy a member's directory to make a new member. The copy would take the original's place at its next restart, without
-/// the votes and the entries that the original has promised since.
-///
-/// But after a move, the twin may be the abandoned directory, whose configuration still has its own address. So only the other members
-/// say which one is the copy, and all that answer must agree.
-pub(crate) fn copy_of_running_member(peers: &[ProbedPeer]) -> Option<Conflict> {
-    let twin = peers.iter().find(|peer| peer.is_twin && !mutant!("copy-serves"))?;
-    let cluster = twin.cluster?;
-    let witnesses =
-        Vec::from_iter(peers.iter().filter(|peer| peer.cluster == Some(cluster) && peer.id != twin.id));
-    let is_confirmed = !witnesses.is_empty() && witnesses.iter().all(|peer| peer.expects_twin);
-    (is_confirmed || mutant!("twin-believed")).then(|| Conflict::of(Cause::Copied, cluster, &[twin]))
 }
 
 /// A member that a recovery has fenced may end with its files in place. It needs a halt marker then, or the old members would form

@@ -81,6 +81,8 @@ pub(crate) enum Purpose {
     Find,
     /// Asks what a probe does not tell. The stream ends with the answer. Release 0.2.0 closes it without one.
     Look,
+    /// Asks where the member with the sender's identity is. The stream ends with the answer. Releases up to 0.3.0 close it without one.
+    Locate,
 }
 
 impl Purpose {
@@ -95,6 +97,7 @@ impl Purpose {
             Self::Stream => "a stream",
             Self::Find => "a question about its id",
             Self::Look => "a question about its cluster",
+            Self::Locate => "a question about its address",
         }
     }
 
@@ -122,6 +125,19 @@ pub(crate) enum Answer {
     Found { by: NodeId, member: Option<NodeId> },
     /// This node's record, whether it knows a leader, the last entry that it would keep if it is about to recover, and what it has committed.
     Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId>, outline: Outline },
+    /// Where the sender's member is.
+    Located(Location),
+}
+
+/// What a node knows about the place of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Location {
+    /// It does not run in that member's cluster, or does not know the member.
+    Unknown,
+    /// It is another member, and dials that one at these addresses.
+    Elsewhere { route: String },
+    /// It is that member, and was started with these addresses.
+    Here { advertised: String, has_leader: bool },
 }
 
 /// The identity of the node at some address.

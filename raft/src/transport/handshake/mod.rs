@@ -36,8 +36,8 @@ use crate::mutant;
 use crate::snapshot::Origin;
 pub use messages::Probe;
 pub(crate) use messages::{
-    ANSWER_BYTES_MAX, Answer, FirstFrame, HELLO_BYTES_MAX, Hello, Purpose, encode_hello, read_hello,
-    write_answer,
+    ANSWER_BYTES_MAX, Answer, FirstFrame, HELLO_BYTES_MAX, Hello, Location, Purpose, encode_hello,
+    read_hello, write_answer,
 };
 pub use protocols::{PROTOCOL_MAX, PROTOCOL_MIN, Protocols};
 pub use refusal::Refusal;
@@ -76,6 +76,8 @@ pub(crate) struct Members {
     pub(crate) accepts_unknown: bool,
     pub(crate) has_leader: bool,
     pub(crate) outline: Outline,
+    /// Where this node dials the sender of the hello. If that has this node's own id: the addresses that this node advertises.
+    pub(crate) route: String,
 }
 
 impl Members {
@@ -201,8 +203,23 @@ fn answer_anyone(
             looked(false, Some(origin.last), Outline::empty())
         }
         (Purpose::Look, _) => looked(false, None, Outline::empty()),
+        (Purpose::Locate, AcceptedNodes::Formed(members)) if hello.cluster == cluster => {
+            Answer::Located(locate(local, members, hello))
+        }
+        (Purpose::Locate, _) => Answer::Located(Location::Unknown),
         _ => return None,
     })
+}
+
+/// Tells a member's addresses only to a sender that has its id and its incarnation.
+fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
+    if hello.member == local.member && hello.incarnation == local.incarnation {
+        Location::Here { advertised: members.route.clone(), has_leader: members.has_leader }
+    } else if members.check(hello.member, hello.incarnation).is_ok() {
+        Location::Elsewhere { route: members.route.clone() }
+    } else {
+        Location::Unknown
+    }
 }
 
 /// Gives the record only to a disk that it lists. The running node judges all others, by its newest configuration.

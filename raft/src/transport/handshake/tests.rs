@@ -25,6 +25,7 @@ fn members() -> Members {
         addresses: [("n3".to_owned(), NodeId(3)), ("n4".to_owned(), NodeId(4))].into(),
         removed: [NodeId(8)].into(),
         accepts_unknown: true,
+        route: String::new(),
     }
 }
 
