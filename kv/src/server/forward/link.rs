@@ -24,7 +24,7 @@ use super::{Attempt, Leader, Request};
 /// The watchdog looks twice per election timeout, but not more often than this.
 const CHECK_MIN: Duration = Duration::from_millis(250);
 
-/// It closes a connection after so many silent checks. A follower notices a silent leader within four.
+/// It closes a connection so many silent checks after its ping. Before the ping, the connection may just be idle. A follower notices a silent leader within four.
 const SILENT_CHECKS_MAX: u32 = 6;
 
 /// How often that number may double for one leader. On a slow network, a large request delays the ping.
@@ -156,7 +156,7 @@ impl Watchdog {
             // Without the leader's heartbeats, silence says nothing about the connection.
             let hears_leader = Leader::of(&self.leadership.borrow()) == Some(leader);
             silent = if connection.reads() == reads && hears_leader { silent + 1 } else { 0 };
-            if silent >= self.checks_max || (silent > 0 && raft::mutant!("forward-impatient")) {
+            if silent > self.checks_max || (silent > 0 && raft::mutant!("forward-impatient")) {
                 let Some(link) = self.link.upgrade() else { break };
                 raft::sometimes!("forward/stalled");
                 tracing::warn!(
