@@ -395,7 +395,7 @@ impl EtcdArgs {
         let members = text.split(',');
         // Scripts may leave a comma at the end.
         for member in members.filter(|member| !member.trim().is_empty()) {
-            let Some((name, url)) = member.split_once('=') else {
+            let Some((name, url)) = member.split_once('=').filter(|(_, url)| !url.trim().is_empty()) else {
                 return wrong(format!("--{flag}: {member:?} is not NAME=URL"));
             };
             // A member with several URLs is listed several times.

@@ -115,6 +115,7 @@ mod tests {
         assert_eq!(with_file("b=http://b:1\nc#1=http://c:1 # new").unwrap().members.len(), 2);
         for (text, expected) in [
             ("\n", "lists no member"),
+            ("a=http://a:1\nc=", "\"c=\" is not NAME=URL"),
             ("b=http://b:1 ; a=http://a:1", "--initial-cluster-file"),
             ("b=http://b:1\na", "--initial-cluster-file: \"a\" is not NAME=URL"),
             ("a=http://a:1", "--initial-cluster-file lists a, but not --name b"),
