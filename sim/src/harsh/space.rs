@@ -10,7 +10,7 @@ use super::HarshSteps;
 use super::client::key_name;
 use super::deletes::{STATE_IS_DISCARDED, Variant};
 use crate::app::Workload;
-use crate::cluster::{Unsynced, data_dir, low_space_bytes, take_missing_bytes};
+use crate::cluster::{Unsynced, data_dir, low_space_bytes, recycled_max, take_missing_bytes};
 use crate::constants::draw;
 use crate::plan::Part;
 use crate::random::Random;
@@ -28,6 +28,9 @@ const REBUILT_BYTES: u32 = 400 << 10;
 
 /// What clients can write until the disks are full.
 const FILLED_BYTES: u64 = 100 << 10;
+
+/// How many files an idle log keeps for reuse, beside its last segment and the next one.
+const IDLE_SPARES: u64 = 4;
 
 /// The keys from here on belong to these steps.
 pub(super) const FIRST_OWN_KEY: u16 = 1_000;
@@ -102,8 +105,12 @@ impl HarshSteps<'_> {
     async fn space_comes_back(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let used_bytes = |node: &u8| self.cluster.machine(*node).disk().used_bytes();
         let before: BTreeMap<u8, u64> = members.iter().map(|node| (*node, used_bytes(node))).collect();
-        let wait = || self.until_cleaned(RULE, || members.iter().find_map(|node| self.excess(*node)));
-        let advances = |node: &u8| self.excess(*node).is_none() || used_bytes(node) < before[node];
+        let segments: BTreeMap<u8, u64> =
+            members.iter().map(|node| (*node, self.newest_segment(*node))).collect();
+        let excess =
+            |node: &u8| self.excess(*node, self.newest_segment(*node).saturating_sub(segments[node]));
+        let wait = || self.until_cleaned(RULE, || members.iter().find_map(excess));
+        let advances = |node: &u8| excess(node).is_none() || used_bytes(node) < before[node];
         match wait().await {
             Err(failure) if failure.rule == RULE && members.iter().all(advances) => wait().await,
             ended => ended,
@@ -156,8 +163,15 @@ impl HarshSteps<'_> {
         }
     }
 
-    /// What an idle member without keys has beyond its bounds.
-    fn excess(&self, node: u8) -> Option<String> {
+    /// The number of the last file of a member's log.
+    fn newest_segment(&self, node: u8) -> u64 {
+        let files = self.cluster.machine(node).disk().files();
+        let names = files.iter().filter_map(|(path, _)| path.file_name()?.to_str()?.strip_suffix(".wal"));
+        names.filter_map(|name| u64::from_str_radix(name, 16).ok()).max().unwrap_or(0)
+    }
+
+    /// What a member without keys has beyond its bounds. Its log has begun `new_segments` since the keys were deleted.
+    fn excess(&self, node: u8, new_segments: u64) -> Option<String> {
         let Some(stats) = self.reader(node).map(|reader| reader.value_stats()) else {
             return Some(format!("n{node} runs"));
         };
@@ -187,6 +201,9 @@ impl HarshSteps<'_> {
         };
         // The trailer takes half of such a segment, and entries seldom fill the rest.
         let bytes_per_log_byte = if storage.segment_bytes == 8 << 10 { 3 } else { 2 };
+        // Sessions can keep the log busy. A log that has gone through all its spare files again and again may keep them.
+        let spares_max = recycled_max() as u64;
+        let spares = if new_segments > 2 * spares_max { spares_max.max(IDLE_SPARES) } else { IDLE_SPARES };
         let bounds = [
             ("store/values", 1 << 10),
             // Links stay unless they are larger than the file that a new snapshot would write, which also has the last tombstones.
@@ -194,13 +211,18 @@ impl HarshSteps<'_> {
             ("snapshots", 2 * sessions_bytes + (4 << 10) + long_log_bytes / 16),
             (
                 "logs",
-                bytes_per_log_byte * (log_bytes + long_log_bytes) + 6 * storage.segment_bytes.max(4 << 10),
+                bytes_per_log_byte * (log_bytes + long_log_bytes)
+                    + (spares + 2) * storage.segment_bytes.max(4 << 10),
             ),
         ];
         let (folder, bound) = bounds.into_iter().find(|(folder, bound)| bytes(folder) > *bound)?;
-        let left: Vec<_> =
-            files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))).collect();
-        Some(format!("n{node} has at most {bound} bytes in {folder} without any key; it has {left:?}"))
+        let mut left = BTreeMap::<_, u64>::new();
+        for (path, bytes) in files.iter().filter(|(path, _)| path.parent() == Some(&dir.join(folder))) {
+            *left.entry(path.extension().unwrap_or_default()).or_default() += bytes;
+        }
+        Some(format!(
+            "n{node} has at most {bound} bytes in {folder} without any key; by extension, it has {left:?}"
+        ))
     }
 
     /// A member loses its store and its snapshot on a disk that is 60 % full.

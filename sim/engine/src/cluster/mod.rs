@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use machine::MachineState;
 pub use machine::{Machine, Remains};
 pub use observer::{SnapshotTransfer, Watch};
-pub(crate) use options::recycled_max;
+pub use options::recycled_max;
 pub use options::{ballast_bytes, data_dir, low_space_bytes};
 use parking_lot::{Mutex, MutexGuard};
 pub use probes::{LoggedError, other_process, take_errors, take_missing_bytes};

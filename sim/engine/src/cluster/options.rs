@@ -30,7 +30,7 @@ pub fn ballast_bytes(scenario: &Scenario) -> u64 {
 }
 
 /// How many files a log may keep for reuse in this run.
-pub(crate) fn recycled_max() -> usize {
+pub fn recycled_max() -> usize {
     draw("recycled_max", 2, &[0, 1, 12])
 }
 
