@@ -75,6 +75,8 @@ impl<S: Service> Operator<'_, S> {
         let joiner = order[1];
         self.pods.stop(joiner);
         self.pass(PATIENCE_NS / 2).await?;
+        // An earlier step may have left it far behind. A read waits until it has all that is committed.
+        self.keys_of(recovered).await?;
         self.stop_all();
         self.wipe(&order[2..]);
         self.keep_only(&[recovered]);
