@@ -114,11 +114,6 @@ impl<R: Send + 'static> RaftHandle<R> {
         self.context.caller.peer_states()
     }
 
-    /// This node's addresses in its options.
-    pub(crate) fn advertised_address(&self) -> &str {
-        self.context.caller.advertised_address()
-    }
-
     /// Looks for members that have moved, until the node stops. Run it as a task.
     ///
     /// Without it, two members find each other only if one of them knows the other's address. With it, this node also asks the

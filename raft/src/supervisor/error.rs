@@ -31,6 +31,18 @@ pub enum HealingError {
         /// Names the cluster of the data, in one line.
         reason: String,
     },
+    /// Another process runs as this member, and has no leader.
+    #[error(
+        "the same member already runs at {}, from another copy of this data directory. Only one may run: keep the copy that has \
+         worked in the cluster last, and stop the other one for good",
+        .address.escape_debug()
+    )]
+    Twin {
+        /// The data directory.
+        path: PathBuf,
+        /// Where the other process has answered.
+        address: String,
+    },
     /// The backup cannot be restored.
     #[error(transparent)]
     Restore(io::Error),
@@ -52,7 +64,9 @@ impl From<HealingError> for StartError {
         match error {
             HealingError::Start(error) => error,
             HealingError::List(_) | HealingError::Restore(_) => Self::Options(error.to_string()),
-            HealingError::Conflict { ref path, .. } | HealingError::OtherCluster { ref path, .. } => {
+            HealingError::Conflict { ref path, .. }
+            | HealingError::OtherCluster { ref path, .. }
+            | HealingError::Twin { ref path, .. } => {
                 Self::DataDir { path: path.clone(), source: io::Error::other(error) }
             }
         }
@@ -154,16 +168,6 @@ impl<E: StartFailure> StartFailure for Failure<E> {
 /// Why a process ends before its first node.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// Another process runs as this member, and has no leader.
-    #[error(
-        "the same member already runs at {}, from another copy of this data directory. Only one may run: keep the copy that has \
-         worked in the cluster last, and stop the other one for good",
-        .address.escape_debug()
-    )]
-    Twin {
-        /// Where it has answered.
-        address: String,
-    },
     /// It would wait for ever.
     #[error(transparent)]
     DeadEnd(#[from] DeadEnd),

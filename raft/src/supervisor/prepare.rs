@@ -66,7 +66,6 @@ pub(super) async fn prepare<P: Program>(
                 options.data_dir.display()
             );
         }
-        supervisor.refuse_start_beside_twin().await?;
         return Ok(supervisor);
     }
     if decide::would_hide_quarantine(disk, has_quarantine, options.join) {
@@ -75,7 +74,6 @@ pub(super) async fn prepare<P: Program>(
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
-    supervisor.refuse_start_beside_twin().await?;
     if matches!(intent.members, Members::ByAddress) {
         manual_join::settle(&supervisor, disk, options, environment).await?;
     }

@@ -30,6 +30,11 @@ pub async fn run<P: Program>(
         () = &mut stop => return Ok(stopped_early()),
         prepared = Box::pin(prepare(intent, &mut options, environment, program)) => prepared.map_err(Failure::Prepare)?,
     };
+    tokio::select! {
+        biased;
+        () = &mut stop => return Ok(stopped_early()),
+        checked = Box::pin(supervisor.refuse_start_beside_twin()) => checked?,
+    }
     program.prepared(&options);
     loop {
         let node = tokio::select! {

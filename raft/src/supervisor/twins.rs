@@ -6,66 +6,84 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::decide::{Conflict, Step, Twin, twin_in_the_cluster};
-use super::error::PrepareError;
+use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
 use super::{Supervisor, at};
 use crate::identity::Identity;
-use crate::node::{RaftHandle, StartError};
+use crate::node::RaftHandle;
+use crate::transport::PeerState;
 use crate::transport::handshake::Location;
 use crate::{address, clock, mutant};
 
 /// The time between two searches, while the member runs without a leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long such a search waits for an answer. Unlike that of a start, it delays nothing.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Supervisor {
     /// Must come before the member listens. Whoever answers with its identity is then another process.
-    pub(super) async fn refuse_start_beside_twin(&self) -> Result<(), PrepareError> {
+    pub(super) async fn refuse_start_beside_twin(&self) -> Result<(), HealingError> {
         let Some((identity, cluster)) = self.member_identity().await else { return Ok(()) };
+        // A halted member keeps the reason in its marker.
+        if self.halt_marker().await?.is_some() || mutant!("copy-serves") {
+            return Ok(());
+        }
         let listed = self.listed_addresses().await;
-        if self.find_twins(&identity, &listed, None).await.is_empty() || mutant!("copy-serves") {
+        if self.find_twins(&identity, &listed, RESTART_TIMEOUT).await.is_empty() {
             return Ok(());
         }
         // The other process may run in this very directory. Then it still has the lock, or it is gone at the second search.
         self.on_disk(|disk, dir| disk.lock_dir(dir).map(drop).map_err(at(dir))).await?;
-        let twins = self.find_twins(&identity, &listed, None).await;
+        let twins = self.find_twins(&identity, &listed, SEARCH_TIMEOUT).await;
         if let Some(conflict) = twin_in_the_cluster(&twins, cluster) {
-            self.change_files(&Step::Stop(conflict)).await.map_err(StartError::from)?;
+            return self.change_files(&Step::Stop(conflict)).await;
         }
         match twins.into_iter().next() {
-            Some(twin) => Err(PrepareError::Twin { address: twin.address }),
+            Some(Twin { address, .. }) => {
+                Err(HealingError::Twin { path: self.dir.location().to_owned(), address })
+            }
             None => Ok(()),
         }
     }
 
     /// Twins that start together, or cut off from each other, both pass the check of a start. The leader then sends to only one of them.
     /// Returns when this member is the other one.
-    pub(super) async fn until_twin_has_its_place<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Conflict {
-        let has_leader = || raft.leadership().borrow().leader.is_some();
+    ///
+    /// Two searches in a row must find the twin, while this member has no leader at any time. So it cannot mistake its own answer for
+    /// that of a twin, and the two do not both halt if the leader switches between them.
+    pub(super) async fn until_displaced<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Conflict {
+        let mut leadership = raft.leadership();
         loop {
             clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
-            if has_leader() || mutant!("running-copy-stays") {
-                continue;
-            }
-            let Some((identity, cluster)) = self.member_identity().await else { continue };
-            let mut known = self.listed_addresses().await;
-            known.extend(raft.peer_states().into_iter().map(|peer| peer.address));
-            let twins = self.find_twins(&identity, &known, Some(raft.advertised_address())).await;
-            if let Some(conflict) = twin_in_the_cluster(&twins, cluster)
-                && !has_leader()
+            let search_twice = async {
+                let peers = raft.peer_states();
+                self.search_while_running(&peers).await?;
+                clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
+                self.search_while_running(&peers).await
+            };
+            let found = tokio::select! {
+                biased;
+                _ = leadership.wait_for(|now| now.leader.is_some()) => None,
+                found = search_twice => found,
+            };
+            if let Some(conflict) = found
+                && !mutant!("running-copy-stays")
             {
                 return conflict;
             }
         }
     }
 
-    /// A member that listens may reach itself. It recognizes its own answer by the address that it has `advertised`.
-    async fn find_twins(
-        &self,
-        own: &Identity,
-        known: &BTreeSet<String>,
-        advertised: Option<&str>,
-    ) -> Vec<Twin> {
-        let mut answers = self.locate(own, known).await;
+    async fn search_while_running(&self, peers: &[PeerState]) -> Option<Conflict> {
+        let (identity, cluster) = self.member_identity().await?;
+        let mut known = self.listed_addresses().await;
+        known.extend(peers.iter().map(|peer| peer.address.clone()));
+        twin_in_the_cluster(&self.find_twins(&identity, &known, SEARCH_TIMEOUT).await, cluster)
+    }
+
+    async fn find_twins(&self, own: &Identity, known: &BTreeSet<String>, timeout: Duration) -> Vec<Twin> {
+        let mut answers = self.locate(own, known, timeout).await;
         let mut routes = BTreeSet::new();
         for (_, location) in &answers {
             if let Location::Elsewhere { route } = location {
@@ -73,22 +91,24 @@ impl Supervisor {
             }
         }
         if !mutant!("twin-only-listed") {
-            answers.extend(self.locate(own, &routes).await);
+            answers.extend(self.locate(own, &routes, timeout).await);
         }
         let twins = answers.into_iter().filter_map(|(address, location)| match location {
-            Location::Here { advertised: its, has_leader } if advertised != Some(&its) => {
-                Some(Twin { address, has_leader })
-            }
-            _ => None,
+            Location::Here { has_leader } => Some(Twin { address, has_leader }),
+            Location::Elsewhere { .. } | Location::Unknown => None,
         });
         twins.collect()
     }
 
     /// Asks at all `addresses` at once where this member is.
-    async fn locate(&self, own: &Identity, addresses: &BTreeSet<String>) -> Vec<(String, Location)> {
+    async fn locate(
+        &self,
+        own: &Identity,
+        addresses: &BTreeSet<String>,
+        timeout: Duration,
+    ) -> Vec<(String, Location)> {
         let questions = addresses.iter().map(|address| async move {
-            let answer =
-                clock::timeout(&*self.clock, RESTART_TIMEOUT, self.prober.locate(address, own)).await;
+            let answer = clock::timeout(&*self.clock, timeout, self.prober.locate(address, own)).await;
             Some((address.clone(), answer.ok()??))
         });
         join_all(questions).await.into_iter().flatten().collect()

@@ -137,10 +137,6 @@ impl Caller {
         &self.shared
     }
 
-    pub(crate) fn advertised_address(&self) -> &str {
-        &self.shared.address
-    }
-
     /// Only the first call counts.
     pub(crate) fn answer_with(&self, answerer: Answerer) {
         let _ = self.shared.answerer.set(answerer);

@@ -97,11 +97,8 @@ impl Shared {
         if may_meet_first_release { address::plain(&all).to_owned() } else { all }
     }
 
-    /// All addresses at which this node dials a member. For the node itself, those in its options.
+    /// All addresses at which this node dials a member.
     pub(super) fn route(&self, member: NodeId) -> String {
-        if member == self.member() {
-            return self.address.clone();
-        }
         self.routes.candidates(member, &self.routes.listed(member).unwrap_or_default())
     }
 

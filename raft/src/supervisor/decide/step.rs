@@ -236,8 +236,8 @@ impl fmt::Display for Conflict {
             ),
             Cause::Copied => write!(
                 f,
-                "the same member works in the cluster at {at}, from another copy of this data directory. This copy lacks what that one \
-                 has promised since, so it must not take its place, even if that one fails. A new member needs an empty directory"
+                "the same member works in the cluster at {at}, from another copy of this data directory. Each may have promised what \
+                 the other lacks, so this one must not take its place, even if it fails. A new member needs an empty directory"
             ),
             Cause::NotWanted => {
                 write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")

@@ -136,8 +136,8 @@ pub(crate) enum Location {
     Unknown,
     /// It is another member, and dials that one at these addresses.
     Elsewhere { route: String },
-    /// It is that member, and was started with these addresses.
-    Here { advertised: String, has_leader: bool },
+    /// It is that member.
+    Here { has_leader: bool },
 }
 
 /// The identity of the node at some address.

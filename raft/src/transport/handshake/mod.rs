@@ -76,7 +76,7 @@ pub(crate) struct Members {
     pub(crate) accepts_unknown: bool,
     pub(crate) has_leader: bool,
     pub(crate) outline: Outline,
-    /// Where this node dials the sender of the hello. If that has this node's own id: the addresses that this node advertises.
+    /// Where this node dials the sender of the hello.
     pub(crate) route: String,
 }
 
@@ -211,10 +211,10 @@ fn answer_anyone(
     })
 }
 
-/// Tells a member's addresses only to a sender that has its id and its incarnation.
+/// A node with the same id but another incarnation is no copy: it has another disk.
 fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
     if hello.member == local.member && hello.incarnation == local.incarnation {
-        Location::Here { advertised: members.route.clone(), has_leader: members.has_leader }
+        Location::Here { has_leader: members.has_leader }
     } else if members.check(hello.member, hello.incarnation).is_ok() {
         Location::Elsewhere { route: members.route.clone() }
     } else {
