@@ -113,7 +113,8 @@ impl HarshSteps<'_> {
         let look = || {
             let before = seen.replace(revision());
             if let (Some(before), Some(now), Some(target)) = (before, seen.get(), target)
-                && before < now.min(target)
+                && before < target
+                && before < now
             {
                 end_ns.set(end_ns.get().max(time.now_ns() + STALL_TIMEOUTS * timeout_ns));
             }

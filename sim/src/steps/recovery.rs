@@ -276,7 +276,19 @@ impl StoreSteps<'_> {
             let is_right = end
                 .as_ref()
                 .is_some_and(|end| end.as_ref().is_none_or(|why| **why == StopReason::Removed || is_damaged));
-            require(FENCED, is_right, || format!("{member} was not told that it is removed: {end:?}"))?;
+            require(FENCED, is_right, || {
+                let what = end
+                    .flatten()
+                    .map_or_else(|| "still runs".to_owned(), |why| format!("has stopped: {why}"));
+                let recovered = raft::identity::load(&chosen.disk, &chosen.options.data_dir).ok().flatten();
+                let new = recovered.and_then(|identity| identity.cluster).map_or(0, |record| record.cluster);
+                format!(
+                    "{member} of cluster {} {what}\n  it can reach {}, which was recovered as cluster {}, and must refuse it as removed",
+                    raft::identity::ClusterId(node.raft().cluster().unwrap_or_default()),
+                    id(chosen),
+                    raft::identity::ClusterId(new)
+                )
+            })?;
         }
         Ok(())
     }

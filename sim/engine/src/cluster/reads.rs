@@ -70,7 +70,7 @@ impl Cluster {
             }
             if view.applied().index < index {
                 let text = format!(
-                    "n{node} confirmed a read at index {index}, but has applied only {}",
+                    "n{node} confirmed a read at index {index}, but its readers still see the state after {}",
                     view.applied()
                 );
                 let failure = Failure::new("reads see everything that was committed", text);

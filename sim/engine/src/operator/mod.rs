@@ -78,7 +78,7 @@ impl<S: Service> Operator<'_, S> {
                 self.shrink().await?;
                 self.settle().await?;
             }
-            self.pods.note(&format!("the operator's step: {act:?}"));
+            self.pods.note(&format!("the operator's step: {act}"));
             self.context.count("steps_of_the_operator");
             let cluster = self.pods.cluster(0);
             Box::pin(self.act(act)).await?;
@@ -358,11 +358,18 @@ impl<S: Service> Operator<'_, S> {
             ),
             Some(raft) => {
                 let configuration = Arc::clone(&raft.membership().borrow().configuration);
-                let (voters, learners) = (&configuration.voters, &configuration.learners);
-                format!("p{pod} is {} with voters {voters:?} and learners {learners:?}", raft.id())
+                let mut text = format!("p{pod} is {} with voters {:?}", raft.id(), configuration.voters);
+                if configuration.is_joint() {
+                    text += &format!(", outgoing voters {:?}", configuration.voters_outgoing);
+                }
+                if !configuration.learners.is_empty() {
+                    text += &format!(", learners {:?}", configuration.learners);
+                }
+                text
             }
         };
-        (0..PODS).map(describe).collect::<Vec<_>>().join(", ")
+        let pods = (0..PODS).filter(|pod| *pod < self.size || self.pods.raft(*pod).is_some());
+        format!("the pods are\n  {}", pods.map(describe).collect::<Vec<_>>().join("\n  "))
     }
 
     async fn pass_up_to(&mut self, max_ns: u64) -> Result<(), Failure> {

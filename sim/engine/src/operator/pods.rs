@@ -447,7 +447,8 @@ impl<S: Service> Pods<S> {
             return;
         }
         self.note(&format!(
-            "p{pod} starts{}",
+            "p{pod} starts{}{}",
+            if state.pods[pod].heals { "" } else { " without self-healing" },
             if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" }
         ));
         self.network.boot(pod);

@@ -73,7 +73,7 @@ struct Sites<'a> {
 
 /// Starts such a cluster, and disturbs it.
 pub async fn run(context: &RunContext, seed: u64) -> Result<(), Failure> {
-    context.note("the operator's step: CutSites");
+    context.note("the operator's step: cut_sites");
     context.count("steps_of_the_operator");
     let mut sites = Sites::start(context, Random::new(seed)).await?;
     let result = Box::pin(sites.disturb()).await;
@@ -211,6 +211,7 @@ impl<'a> Sites<'a> {
                         node.raft().id().0,
                         now.term
                     ));
+                    self.context.count("elections");
                     self.leaders.push((now.term, *site));
                 }
             }
@@ -246,10 +247,12 @@ impl<'a> Sites<'a> {
         let (idle_ns, pause_ns) =
             (*self.random.pick(&[0, 0, SECOND]), self.random.between(1, 30) * MILLISECOND);
         let (node, times) = (self.at(left).node.clone(), Arc::clone(&acknowledged));
+        let context = self.context.clone();
         let client = self.at(left).process.spawn(async move {
             time.sleep(idle_ns).await;
             loop {
                 if node.call(&encode(&()).unwrap_or_default()).await.is_ok() {
+                    context.count("acknowledged_writes");
                     times.lock().push(time.now_ns());
                 }
                 time.sleep(pause_ns).await;

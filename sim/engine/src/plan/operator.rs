@@ -97,6 +97,14 @@ pub enum Act {
     CopyVolume,
 }
 
+/// Its name in a plan.
+impl std::fmt::Display for Act {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let value = self.to_possible_value().unwrap_or_default();
+        f.write_str(&value.get_name().replace('-', "_"))
+    }
+}
+
 impl Act {
     /// Whether the step has clusters of its own, at several sites.
     pub const fn has_two_sites(self) -> bool {

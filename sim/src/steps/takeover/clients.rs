@@ -146,6 +146,9 @@ impl Client {
                 .await
                 .map(|_| Answer::Done),
         };
+        if matches!(answer, Ok(Answer::Done | Answer::Succeeded(true))) {
+            self.sites.context.count("acknowledged_writes");
+        }
         let mut ledger = self.ledger.lock();
         let ended = match answer {
             Ok(answer) => ledger.history.ok(*process, answer),

@@ -67,7 +67,7 @@ pub(super) async fn run(
         lacks_front: has_fronts && random.chance(50),
         is_local: has_fronts && random.chance(400),
     };
-    context.note(&format!("the operator's step: {act:?}, with {layout:?}"));
+    context.note(&format!("the operator's step: {act}, with {layout:?}"));
     context.count("steps_of_the_operator");
     let sites = Sites::new(context, layout, Random::new(random.next_u64()));
     let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };

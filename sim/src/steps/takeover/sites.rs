@@ -178,6 +178,7 @@ impl Sites {
         volume.disk = image;
         drop((state, api));
         self.context.note(&format!("{} loses power", name(host)));
+        self.context.count("crashes");
         Handle::current().resume(process.id());
         Handle::current().kill(process.id());
         self.network.crash(host, is_silent);
@@ -197,6 +198,7 @@ impl Sites {
     /// Stops a machine and gives it another volume, by default an empty one. Returns the one that it had.
     pub(super) fn swap_volume(&self, host: usize, volume: Option<Volume>) -> Volume {
         self.stop(host);
+        self.context.count("replaced_volumes");
         let (random, machines) = &mut *self.state.lock();
         let empty =
             || Volume { disk: SimDisk::new(random.next_u64()), store: MemoryDisk::default(), is_stray: true };
@@ -212,6 +214,7 @@ impl Sites {
     /// What `raftkv recover --apply` does on a machine that has stopped.
     pub(super) fn recover(&self, host: usize, seed: u64) -> Result<(), RecoveryError> {
         self.context.note(&format!("the operator recovers from {}", name(host)));
+        self.context.count("recoveries");
         let volume = self.state.lock().1[host].volume.clone();
         let dir =
             DataDir::new(Arc::new(volume.disk.clone()), DATA_DIR.into(), self.setup(host, seed, &volume).kv);

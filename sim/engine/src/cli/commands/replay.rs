@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::Ended;
-use crate::cli::runner::{Run, SeedOrPlan, TIMEOUT_SECONDS, case, child, parse_seconds};
+use crate::cli::runner::{Run, SeedOrPlan, TIMEOUT_SECONDS, case, child, parse_seconds, warnings};
 use crate::explain::trace::{self, Print};
 use crate::explain::why::Why;
 
@@ -85,6 +85,9 @@ pub fn run(arguments: &Arguments) -> Ended {
             "warning: {} is empty. A run records no history with --harsh or --operator, or if it panics or hangs.",
             path.display()
         );
+    }
+    if let (SeedOrPlan::Plan(path), Some(report), None) = (&run.source, &end.report, &end.failure) {
+        warnings::warn_of_missed_races(path, &report.pairs);
     }
     let (failure, outcome) = (end.failure.clone(), end.outcome);
     if is_analysed {

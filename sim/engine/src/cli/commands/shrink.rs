@@ -59,9 +59,26 @@ pub fn run(arguments: &Arguments) -> Ended {
     let (before, signature) = (Size::of(&plan), Signature::of(&found.failure));
     println!("{} breaks a rule: {signature}\n    {before}", run.source);
     plan.violates = Some(found.failure.rule.clone());
-    let (small, found) = with_progress(*quiet, |report| shrink(&runner, plan, found, report));
+    let interim = interim_path()?;
+    if !quiet {
+        println!("    the smallest plan so far is kept in {}", interim.display());
+    }
+    plan.save(&interim)?;
+    let bar = progress_bar(*quiet);
+    let (small, found) = shrink(&runner, plan, found, &mut |smaller, progress| {
+        if let Err(error) = smaller.save(&interim) {
+            bar.suspend(|| eprintln!("warning: {error}"));
+        }
+        if bar.is_hidden() && !quiet {
+            eprintln!("{progress}");
+        }
+        bar.set_message(progress.to_owned());
+    });
+    bar.finish_and_clear();
     let path = output.clone().unwrap_or_else(|| default_path(&small));
     small.save(&path)?;
+    // The user may have moved it.
+    let _ = std::fs::remove_file(interim);
     report(&small, &found, before, &runner, &path);
     if !quiet {
         print_run(&small, &found);
@@ -70,15 +87,18 @@ pub fn run(arguments: &Arguments) -> Ended {
     Ok(0)
 }
 
-/// Shows the latest progress while `work` runs.
-fn with_progress<T>(quiet: bool, work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T {
+/// Where an interrupted command leaves its work. The output is no such place: it may be the original plan, or a saved test.
+fn interim_path() -> std::io::Result<PathBuf> {
+    let file = tempfile::Builder::new().prefix("shrinking-").suffix(".plan.json").tempfile()?;
+    Ok(file.into_temp_path().keep()?)
+}
+
+fn progress_bar(quiet: bool) -> ProgressBar {
     let bar = if quiet { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     let style = ProgressStyle::with_template("{spinner} [{elapsed}] {msg}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
     bar.enable_steady_tick(Duration::from_millis(200));
-    let result = work(&mut |text| bar.set_message(text.to_owned()));
-    bar.finish_and_clear();
-    result
+    bar
 }
 
 fn default_path(plan: &Plan) -> PathBuf {

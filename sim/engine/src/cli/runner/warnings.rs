@@ -70,7 +70,7 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
 }
 
 /// Names the races of a plan that have tested nothing in a run that reached these `pairs`.
-pub(super) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
+pub(crate) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
     let Ok(plan) = Plan::load(path) else { return };
     for race::Race { step, rivals, .. } in plan.races.iter().filter(|race| !race.rivals.is_empty()) {
         if rivals.iter().any(|rival| pairs.contains_key(&race::pair_name(step, *rival))) {

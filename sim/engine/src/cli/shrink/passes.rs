@@ -23,11 +23,16 @@ struct Shrinking<'a> {
     signature: Signature,
     plan: Plan,
     found: Found,
-    report: &'a mut dyn FnMut(&str),
+    report: &'a mut dyn FnMut(&Plan, &str),
 }
 
-/// Shrinks `plan`, which fails as described by `found`. Reports its progress to `report`.
-pub fn shrink(runner: &TrialRunner, plan: Plan, found: Found, report: &mut dyn FnMut(&str)) -> (Plan, Found) {
+/// Shrinks `plan`, which fails as described by `found`. Shows each smaller plan to `report`, with a line about the progress.
+pub fn shrink(
+    runner: &TrialRunner,
+    plan: Plan,
+    found: Found,
+    report: &mut dyn FnMut(&Plan, &str),
+) -> (Plan, Found) {
     let signature = Signature::of(&found.failure);
     let mut shrinking = Shrinking { runner, signature, plan, found, report };
     for _ in 0..ROUNDS_MAX {
@@ -69,7 +74,7 @@ impl Shrinking<'_> {
         }
         let (at, plan, found) = self.runner.first(candidates, &self.signature, seeds)?;
         (self.plan, self.found) = (plan, found);
-        (self.report)(&format!("{pass}: {} ({} runs)", Size::of(&self.plan), self.runner.runs()));
+        (self.report)(&self.plan, &format!("{pass}: {} ({} runs)", Size::of(&self.plan), self.runner.runs()));
         Some(at)
     }
 
