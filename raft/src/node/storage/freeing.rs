@@ -126,8 +126,12 @@ impl<S: StateMachine> Storage<S> {
     ///   disk first, while the other members still have space.
     pub(crate) fn log_must_wait(&self, space: Space) -> bool {
         // Entries that wait for the state machine take their space later, and the critical limit does not count it.
+        let has_unapplied = !self.held_back.is_empty();
+        // Entries that have arrived during the snapshot stay in the log. So another snapshot must still fit afterwards.
+        let needs_another = self.snapshots.unsaved_bytes() > self.space.window_bytes()
+            && !crate::mutant!("log-outruns-next-snapshot");
         let lacks_room =
-            space == Space::Critical || (self.space.is_nearly_full() && !self.held_back.is_empty());
+            space == Space::Critical || (self.space.is_nearly_full() && (has_unapplied || needs_another));
         let yields_to_snapshot =
             self.snapshots.taking_bytes() > 0 && lacks_room && !crate::mutant!("log-outruns-snapshot");
         let yields_to_state =

@@ -379,6 +379,11 @@ impl Snapshots {
         true
     }
 
+    /// The size of the entries that were applied since the last snapshot began.
+    pub(crate) const fn unsaved_bytes(&self) -> u64 {
+        self.unsaved_bytes
+    }
+
     /// The expected size of the snapshot that is being written; 0 if there is none.
     pub(crate) fn taking_bytes(&self) -> u64 {
         self.taking.unwrap_or(0)
