@@ -201,9 +201,9 @@ impl HarshSteps<'_> {
         };
         // The trailer takes half of such a segment, and entries seldom fill the rest.
         let bytes_per_log_byte = if storage.segment_bytes == 8 << 10 { 3 } else { 2 };
-        // Sessions can keep the log busy. A log that has gone through all its spare files again and again may keep them.
+        // Sessions can keep the log busy. A log that has gone through all its spare files may keep them.
         let spares_max = recycled_max() as u64;
-        let spares = if new_segments > 2 * spares_max { spares_max.max(IDLE_SPARES) } else { IDLE_SPARES };
+        let spares = if new_segments > spares_max { spares_max.max(IDLE_SPARES) } else { IDLE_SPARES };
         let bounds = [
             ("store/values", 1 << 10),
             // Links stay unless they are larger than the file that a new snapshot would write, which also has the last tombstones.
