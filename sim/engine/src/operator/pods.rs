@@ -394,10 +394,7 @@ impl<S: Service> Pods<S> {
     /// Stops a pod and gives it another volume, by default an empty one. Returns the one that it had.
     pub(super) fn swap_volume(&self, pod: usize, volume: Option<Volume<S>>) -> Volume<S> {
         self.stop(pod);
-        self.note(&format!(
-            "p{pod} gets {} volume",
-            if volume.is_some() { "an earlier" } else { "an empty" }
-        ));
+        self.note(&format!("p{pod} gets {} volume", if volume.is_some() { "a used" } else { "an empty" }));
         self.context.count("replaced_volumes");
         let state = &mut *self.state.lock();
         let volume = volume.unwrap_or_else(|| Volume::empty(&mut state.random));

@@ -176,7 +176,8 @@ impl Replay {
     pub fn some_leases(&self) -> String {
         let Point { state, unnamed_leases, .. } = &self.points[self.end()];
         let named = state.leases.iter().take(4).map(|lease| format!("{lease:x?}"));
-        Vec::from_iter(named.chain([format!("{unnamed_leases} that never had a key")])).join(", ")
+        Vec::from_iter(named.chain([format!("{unnamed_leases} whose ids the model does not know")]))
+            .join(", ")
     }
 
     /// The failure, with the last operations up to an entry.

@@ -60,9 +60,7 @@ pub fn run(arguments: &Arguments) -> Ended {
     println!("{} breaks a rule: {signature}\n    {before}", run.source);
     plan.violates = Some(found.failure.rule.clone());
     let interim = interim_path()?;
-    if !quiet {
-        println!("    the smallest plan so far is kept in {}", interim.display());
-    }
+    eprintln!("    the smallest plan so far is kept in {}", interim.display());
     plan.save(&interim)?;
     let bar = progress_bar(*quiet);
     let (small, found) = shrink(&runner, plan, found, &mut |smaller, progress| {
