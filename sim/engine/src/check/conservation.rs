@@ -102,6 +102,12 @@ pub(crate) struct Copy {
     is_verified: bool,
 }
 
+impl Copy {
+    const fn length(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+}
+
 /// Where a node can be expected to find a value.
 pub(crate) struct UsableFiles {
     pub(crate) segments: BTreeSet<PathBuf>,
@@ -204,6 +210,8 @@ pub(crate) struct Conservation {
     verified: BTreeSet<(u32, u8)>,
     /// The folder of each node when its newest snapshot was first seen. Later links are those of unfinished snapshots.
     finished: BTreeMap<u8, SnapshotFolder>,
+    /// The length of each value. Damage to the length in its head can make a copy look like an intact, shorter one.
+    lengths: BTreeMap<u32, u64>,
     /// Where each value was seen last.
     last_seen: BTreeMap<u32, Vec<PathBuf>>,
 }
@@ -220,6 +228,9 @@ impl Conservation {
             self.filed.extend(copies.iter().any(|copy| copy.kind != Kind::Log).then_some(*id));
             self.verified.extend(copies.iter().filter(|copy| copy.is_verified).map(|copy| (*id, copy.node)));
             self.last_seen.insert(*id, copies.iter().map(|copy| copy.path.clone()).collect());
+            for copy in copies.iter().filter(|copy| copy.kind != Kind::Snapshot) {
+                self.lengths.entry(*id).or_insert(copy.length());
+            }
             for copy in copies.iter().filter(|copy| copy.kind == Kind::File) {
                 self.observe_file(*id, copy.node, census.checkpoints[&copy.node]);
             }
@@ -241,6 +252,7 @@ impl Conservation {
     pub(crate) fn damaged(&mut self, before: &Census, after: &Census) -> Vec<u32> {
         self.observe(before);
         let counts = |id: u32, copy: &Copy| match copy.kind {
+            _ if self.lengths.get(&id).is_some_and(|length| copy.length() < *length) => false,
             Kind::Log if !self.filed.contains(&id) => true,
             Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
             Kind::Snapshot | Kind::File => copy.is_usable && !self.is_unfinished_link(copy),
