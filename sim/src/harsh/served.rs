@@ -65,7 +65,14 @@ impl HarshSteps<'_> {
 
     /// The same without first leaving the search for damage to the members.
     pub(super) async fn all_is_served_now(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
-        self.until_right(RECOVERY, || members.iter().find_map(|node| self.unserved(*node))).await?;
+        let unserved = || members.iter().find_map(|node| self.unserved(*node));
+        if let Err(mut failure) = self.until_right(RECOVERY, unserved).await {
+            // If a member has called the value lost, this says where its copies are.
+            if let Err(named) = self.only_losses_are_named() {
+                failure.detail += &format!("\n  {}", named.detail);
+            }
+            return Err(failure);
+        }
         if members.len() == self.cluster.machines().len() {
             self.until_right(RECOVERY, || members.iter().find_map(|node| self.unsettled(*node))).await?;
             self.until_right(HONESTY, || members.iter().find_map(|node| self.unnamed(*node))).await?;
