@@ -346,7 +346,7 @@ fn refused_for_space(leader: &NodeReport) -> Option<String> {
         return None;
     };
     let advice = if spaces.len() < leader.voters.len() {
-        "; those that are down count once you start them"
+        "; those that are down or behind count once they have caught up"
     } else {
         ""
     };
@@ -472,7 +472,7 @@ mod tests {
         let peers = vec![peer(2, Space::Low, true), peer(3, Space::Ample, false)];
         let leader = NodeReport { id: 1, voters: vec![1, 2, 3], peers, ..NodeReport::default() };
         let text = refused_for_space(&leader).unwrap();
-        assert!(text.starts_with("writes are refused") && text.contains("once you start them"), "{text}");
+        assert!(text.starts_with("writes are refused") && text.contains("down or behind"), "{text}");
     }
 
     #[test]

@@ -157,7 +157,7 @@ impl Service {
                 tracing::warn!(
                     missing_bytes,
                     "a delete is refused or an expired lease waits, because the deletions do not fit on the disk; free that \
-                     much space, or delete fewer keys"
+                     much space. Fewer keys may fit, but they too take space until a compaction has ended"
                 );
             }
             Reason::NoSpace { growth: Growth::Frees, full: [node.raft.id()].into() }

@@ -31,11 +31,22 @@ impl CheckpointWriting {
         in_steps(Arc::clone(&self.worker), self.completions.clone(), move || self.step());
     }
 
+    /// What one step lacks would only lead to the next wait. So the operator is also asked for the space of the next checkpoint.
+    fn paused(&self, mut shortage: Shortage) -> Completion {
+        if let Some(needs) = self.store.as_ref().and_then(|store| store.space_needs())
+            && !crate::mutant!("shortage-of-one-step")
+        {
+            let later_bytes = self.space.needed_bytes(needs.checkpoint_bytes);
+            shortage.missing_bytes = shortage.missing_bytes.saturating_add(later_bytes);
+        }
+        Completion::CheckpointPaused { shortage }
+    }
+
     fn step(&self) -> Option<Completion> {
         let needs = self.store.as_ref().and_then(|store| store.space_needs());
         let rest_bytes = needs.map(|needs| needs.running_bytes);
         if let Some(shortage) = rest_bytes.and_then(|bytes| self.space.shortage_of_rest(bytes)) {
-            return Some(Completion::CheckpointPaused { shortage });
+            return Some(self.paused(shortage));
         }
         let mut unfinished = self.job.lock().unwrap_or_else(PoisonError::into_inner);
         // It is gone if `close` has finished it.
@@ -56,7 +67,7 @@ impl CheckpointWriting {
                 // The disk may show free space that this process cannot get, as under a user's quota.
                 let unseen = Shortage { missing_bytes: rest_bytes.max(1) };
                 let shortage = self.space.shortage_of_rest(rest_bytes).unwrap_or(unseen);
-                Some(Completion::CheckpointPaused { shortage })
+                Some(self.paused(shortage))
             }
             Err(error) => {
                 self.failure.get_or_init(|| machine_failed(&error));

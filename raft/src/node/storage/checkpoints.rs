@@ -29,6 +29,8 @@ const CLEANUP_TICKS: u32 = 3;
 const QUIET_TICKS: u32 = 500;
 /// Ticks between two attempts at a checkpoint that does not fit.
 const RETRY_TICKS: u32 = 20;
+/// The least time between two warnings about the space that a checkpoint lacks.
+const WARNING_TICKS: u32 = 200;
 
 /// A job that writes to the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +69,9 @@ pub(crate) struct Checkpoints {
     cleanup: CleanupPace,
     postponed: Option<Postponed>,
     pause: Option<Pause>,
+    /// The missing bytes in the last warning about a checkpoint that waits.
+    warned_bytes: u64,
+    ticks_since_warning: u32,
     /// Whether the state was discarded, so that there is nothing to write until a snapshot is loaded.
     is_discarded: bool,
 }
@@ -118,6 +123,8 @@ impl Checkpoints {
             has_cleanup,
             postponed: None,
             pause: None,
+            warned_bytes: 0,
+            ticks_since_warning: 0,
             is_discarded: false,
             cleanup: CleanupPace { is_needed: has_cleanup, follows: false, owed_bytes: 0, ticks_left: 0 },
         }
@@ -211,6 +218,7 @@ impl Checkpoints {
         if let Some(Pause::Waiting { ticks_left }) = &mut self.pause {
             *ticks_left = ticks_left.saturating_sub(1);
         }
+        self.ticks_since_warning = self.ticks_since_warning.saturating_add(1);
         self.ticks = self.ticks.saturating_add(1);
         if self.ticks >= crate::drawn!(QUIET_TICKS, 8) && self.unsaved_bytes > 0 {
             self.request();
@@ -275,6 +283,18 @@ impl Checkpoints {
     /// The checkpoint waits between two steps, for lack of disk space. Returns whether that is new.
     pub(crate) fn pause(&mut self) -> bool {
         self.pause.replace(Pause::Waiting { ticks_left: RETRY_TICKS }).is_none()
+    }
+
+    /// Whether to log what a waiting checkpoint lacks: if the wait `is_new`, and when the figure has changed. Other files grow
+    /// meanwhile, so an operator who frees what an old warning names may free too little.
+    pub(crate) fn must_warn(&mut self, missing_bytes: u64, is_new: bool) -> bool {
+        let has_changed = missing_bytes != self.warned_bytes && !crate::mutant!("shortage-told-once");
+        let must_warn = is_new || (has_changed && self.ticks_since_warning >= WARNING_TICKS);
+        if must_warn {
+            self.warned_bytes = missing_bytes;
+            self.ticks_since_warning = 0;
+        }
+        must_warn
     }
 
     /// Whether it is time to continue a checkpoint that has paused. If so, it counts as running.
@@ -501,5 +521,15 @@ mod tests {
         checkpoints.cleaned(None);
         (0..CLEANUP_TICKS).for_each(|_| checkpoints.tick());
         assert_eq!(checkpoints.begin_next(), None, "nothing is left until the next checkpoint");
+    }
+
+    #[test]
+    fn a_changed_shortage_is_logged_again_after_a_while() {
+        let mut checkpoints = Checkpoints::new(100, LogId::new(1, 0), true);
+        assert!(checkpoints.must_warn(10, true));
+        assert!(!checkpoints.must_warn(20, false));
+        (0..WARNING_TICKS).for_each(|_| checkpoints.tick());
+        assert!(!checkpoints.must_warn(10, false));
+        assert!(checkpoints.must_warn(20, false));
     }
 }

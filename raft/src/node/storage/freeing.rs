@@ -207,8 +207,11 @@ impl<S: StateMachine> Storage<S> {
 
     /// A checkpoint waits between two steps.
     pub(crate) fn checkpoint_paused(&mut self, Shortage { missing_bytes }: Shortage) {
-        if self.checkpoints.pause() {
+        let is_new = self.checkpoints.pause();
+        if is_new {
             crate::sometimes!("store/checkpoint-paused");
+        }
+        if self.checkpoints.must_warn(missing_bytes, is_new) {
             tracing::warn!(missing_bytes, "the rest of a checkpoint waits for disk space");
         }
     }
@@ -308,7 +311,8 @@ impl<S: StateMachine> Storage<S> {
                 own_bytes,
                 free_bytes,
                 "this member lacks disk space, and no majority of the voters holds an intact state that would fit in place of its \
-                 own; remove the files of other programs, delete keys and compact, enlarge its disk, or replace it"
+                 own; remove the files of other programs, enlarge its disk, or replace it. Deleting keys and compacting helps too, but \
+                 first takes space: if release 0.3.0 has filled the disk, enlarge it before that"
             ),
             None => {}
         }

@@ -423,9 +423,12 @@ impl<S: StateMachine> Storage<S> {
 
     /// A checkpoint has not begun, because it would not fit on the disk.
     pub(crate) fn checkpoint_postponed(&mut self, shortage: Shortage, unsaved_bytes: u64) {
-        if !self.checkpoints.is_postponed() {
+        let is_new = !self.checkpoints.is_postponed();
+        if is_new {
             crate::sometimes!("store/checkpoint-postponed");
-            let Shortage { missing_bytes } = shortage;
+        }
+        let Shortage { missing_bytes } = shortage;
+        if self.checkpoints.must_warn(missing_bytes, is_new) {
             tracing::warn!(
                 missing_bytes,
                 "a checkpoint waits for disk space; the log keeps its entries meanwhile"

@@ -171,12 +171,17 @@ pub(crate) struct SpaceCheck {
 }
 
 impl SpaceCheck {
+    /// The free space with which a checkpoint of this size may begin.
+    pub(super) fn needed_bytes(&self, bytes: u64) -> u64 {
+        // Only a checkpoint lets a compaction free space. So a small one may take half of what is left.
+        let kept_bytes = self.log_bytes.min(bytes.max(MARGIN_BYTES)) + self.snapshot_bytes;
+        bytes.saturating_add(kept_bytes)
+    }
+
     /// If the disk cannot be measured, only the write can tell whether these bytes fit.
     pub(super) fn shortage(&self, bytes: u64) -> Option<Shortage> {
         let free_bytes = self.disk.free_bytes(&self.dir).ok()?;
-        // Only a checkpoint lets a compaction free space. So a small one may take half of what is left.
-        let kept_bytes = self.log_bytes.min(bytes.max(MARGIN_BYTES)) + self.snapshot_bytes;
-        let missing_bytes = bytes.saturating_add(kept_bytes).saturating_sub(free_bytes);
+        let missing_bytes = self.needed_bytes(bytes).saturating_sub(free_bytes);
         (missing_bytes > 0 && !crate::mutant!("checkpoint-overflows")).then_some(Shortage { missing_bytes })
     }
 
