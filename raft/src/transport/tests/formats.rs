@@ -7,18 +7,22 @@ use testkit::golden_bytes::{check, check_before};
 
 #[test]
 fn the_handshake_does_not_change() {
-    check_before("peer-1-hello", &["Look"], |hello: Hello| postcard::to_stdvec(&hello).unwrap());
-    check_before("peer-1-answer", &["Looked"], |answer: Answer| postcard::to_stdvec(&answer).unwrap());
+    check_before("peer-1-hello", &["Look", "Locate"], |hello: Hello| postcard::to_stdvec(&hello).unwrap());
+    check_before("peer-1-answer", &["Looked", "Located"], |answer: Answer| {
+        postcard::to_stdvec(&answer).unwrap()
+    });
 }
 
 #[test]
 fn the_hello_of_protocol_3_does_not_change() {
-    check::<Hello>("peer-3-hello");
+    check_before("peer-3-hello", &["Locate"], |hello: Hello| postcard::to_stdvec(&hello).unwrap());
+    check::<Hello>("peer-3-hello-with-locate");
 }
 
 #[test]
 fn the_answer_of_protocol_3_does_not_change() {
-    check::<Answer>("peer-3-answer");
+    check_before("peer-3-answer", &["Located"], |answer: Answer| postcard::to_stdvec(&answer).unwrap());
+    check::<Answer>("peer-3-answer-with-locate");
 }
 
 #[test]
