@@ -1,8 +1,6 @@
 //! Slow is not dead: with all disks or all links slower than an election timeout, a cluster keeps one leader and takes writes. It also
 //! elects another one if that leader crashes.
 
-use parking_lot::Mutex;
-
 use super::{HEAL_NS_MAX, MILLISECOND, Simulation};
 use crate::cluster::{Unsynced, host};
 use crate::plan::Part;
@@ -25,12 +23,6 @@ const ROUND_TRIP_NS_MAX: u64 = 240 * MILLISECOND;
 
 /// The step at which a leader begins a transfer for the priority of another member.
 const HANDS_OVER: &str = "transfer/to-a-higher-priority";
-
-/// The changes from a leader that has reached that step to a member with a higher priority.
-struct Handovers {
-    leader: Option<u8>,
-    count: u64,
-}
 
 impl Simulation {
     pub(super) async fn slow_is_not_dead(&self) -> Result<(), Failure> {
@@ -67,23 +59,23 @@ impl Simulation {
         }
     }
 
-    /// The operator has asked for these. If the leadership goes back and forth, each way back still counts as an election.
-    fn count_handovers(&self, handovers: &mut Handovers) -> u64 {
-        if let Some(new) = self.cluster.leader()
-            && let Some(old) = handovers.leader.replace(new)
-            && self.context.ambushes.nodes_at(HANDS_OVER).contains(&old)
-        {
-            handovers.count += u64::from(self.context.priority_of(new) > self.context.priority_of(old));
-        }
-        handovers.count
+    /// Counts the changes from a leader that has reached [`HANDS_OVER`] to a member with a higher priority, without the first `skipped`
+    /// leaders. The operator has asked for these. If the leadership goes back and forth, each way back still counts as an election.
+    fn count_handovers(&self, skipped: usize) -> u64 {
+        let leaders = self.context.invariants.rules().election_safety.leaders();
+        let handed_over = self.context.ambushes.nodes_at(HANDS_OVER);
+        let changes = leaders.windows(2).skip(skipped).map(|pair| (pair[0].0 as u8, pair[1].0 as u8));
+        let priority = |node: &u8| self.context.priority_of(*node);
+        changes.filter(|(old, new)| handed_over.contains(old) && priority(new) > priority(old)).count() as u64
     }
 
     /// The first write may have to wait for an election. So may one during which the leader finds old damage in its log, and restarts.
     async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
         self.context.ambushes.record(HANDS_OVER);
-        let handovers = Mutex::new(Handovers { leader: self.cluster.leader(), count: 0 });
+        let former_leaders =
+            self.context.invariants.rules().election_safety.leaders().len().saturating_sub(1);
         let elections = || {
-            let preferred = self.count_handovers(&mut handovers.lock());
+            let preferred = self.count_handovers(former_leaders);
             self.context.invariants.rules().elections - preferred
         };
         let mut before = None;
@@ -100,7 +92,6 @@ impl Simulation {
             // A second write waits behind the first one.
             self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;
             let second = self.workload.write_through(self.cluster.leader().unwrap_or(1));
-            // This also counts the handovers, so it looks at the elections from the first write on.
             let is_unsteady = || {
                 let allowed = ELECTIONS_MAX + if has_leader_restarted() { FAILOVER_ELECTIONS_MAX } else { 0 };
                 before.is_some_and(|before| elections() > before + allowed)

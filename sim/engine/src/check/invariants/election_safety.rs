@@ -22,6 +22,11 @@ impl ElectionSafety {
         Err(failure.seen_in([Witness::elected(first, term), Witness::elected(node, term)]))
     }
 
+    /// All leaders, in the order of their terms.
+    pub(crate) fn leaders(&self) -> Vec<NodeId> {
+        self.leaders.values().copied().collect()
+    }
+
     /// A node says that it transferred the leadership after `term` to `node`, which must have been elected since.
     pub fn led_after(&self, node: NodeId, term: Term) -> Result<(), Failure> {
         if self.leaders.iter().any(|(elected, leader)| *elected > term && *leader == node) {
