@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
 use crate::cli::runner::{Processes, Run, child};
-use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink};
+use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink_showing_plans};
 use crate::cli::{planted, program};
 use crate::explain::trace;
 use crate::plan::Plan;
@@ -63,7 +63,7 @@ pub fn run(arguments: &Arguments) -> Ended {
     eprintln!("    the smallest plan so far is kept in {}", interim.display());
     plan.save(&interim)?;
     let bar = progress_bar(*quiet);
-    let (small, found) = shrink(&runner, plan, found, &mut |smaller, progress| {
+    let (small, found) = shrink_showing_plans(&runner, plan, found, &mut |smaller, progress| {
         if let Err(error) = smaller.save(&interim) {
             bar.suspend(|| eprintln!("warning: {error}"));
         }

@@ -44,7 +44,12 @@ fn plan_path(directory: &Path, name: &str) -> PathBuf {
 }
 
 /// Repeats a failing run, and writes its plan and its page to `directory`. Returns the path of the page.
-pub fn write(
+pub fn write(run: &Run, timeout: Duration, directory: &Path) -> Result<PathBuf, Box<dyn Error>> {
+    write_in_sweep(run, &Mutex::default(), timeout, directory)
+}
+
+/// The same beside other runs, whose files have `taken` some names.
+pub(super) fn write_in_sweep(
     run: &Run,
     taken: &Mutex<BTreeSet<String>>,
     timeout: Duration,

@@ -144,7 +144,7 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
 /// Writes the plan and the page of a failing run. Returns a line that says where.
 fn write_case(run: &Run, sweep: &Sweep, names: &Mutex<BTreeSet<String>>) -> String {
     let directory = sweep.pages.clone().unwrap_or_else(default_pages);
-    match case::write(run, names, sweep.processes.timeout, &directory) {
+    match case::write_in_sweep(run, names, sweep.processes.timeout, &directory) {
         Ok(page) => format!("\n    the page of the run: {}", page.display()),
         Err(error) => format!("\n    no page of the run: {error}"),
     }

@@ -20,6 +20,7 @@ mod trial;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+pub(crate) use passes::shrink_showing_plans;
 pub use passes::{halved, shrink};
 pub use trial::{Found, Signature, TrialRunner};
 

@@ -26,8 +26,13 @@ struct Shrinking<'a> {
     report: &'a mut dyn FnMut(&Plan, &str),
 }
 
-/// Shrinks `plan`, which fails as described by `found`. Shows each smaller plan to `report`, with a line about the progress.
-pub fn shrink(
+/// Shrinks `plan`, which fails as described by `found`. Reports its progress to `report`.
+pub fn shrink(runner: &TrialRunner, plan: Plan, found: Found, report: &mut dyn FnMut(&str)) -> (Plan, Found) {
+    shrink_showing_plans(runner, plan, found, &mut |_, progress| report(progress))
+}
+
+/// The same, but `report` also gets each smaller plan.
+pub(crate) fn shrink_showing_plans(
     runner: &TrialRunner,
     plan: Plan,
     found: Found,

@@ -157,7 +157,7 @@ impl Arguments {
         (plan.mutant, plan.violates) = (Some(failing_mutants(bug)), Some(rule.clone()));
         let runner = TrialRunner::new(self.processes, self.runs_max)?;
         if !is_small && let Some(found) = runner.run(&plan) {
-            let (small, _) = shrink(&runner, plan.clone(), found, &mut |_, _| {});
+            let (small, _) = shrink(&runner, plan.clone(), found, &mut |_| {});
             // Shrinking does not run a plan without its bug.
             if judge(bug, &small, self.processes.timeout).is_ok() {
                 plan = small;
