@@ -23,6 +23,7 @@ impl ElectionSafety {
     }
 
     /// All leaders, in the order of their terms.
+    #[cfg(madsim)]
     pub(crate) fn leaders(&self) -> Vec<NodeId> {
         self.leaders.values().copied().collect()
     }
