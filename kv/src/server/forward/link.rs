@@ -24,7 +24,8 @@ use super::{Attempt, Leader, Request};
 /// The watchdog looks twice per election timeout, but not more often than this.
 const CHECK_MIN: Duration = Duration::from_millis(250);
 
-/// It closes a connection so many silent checks after its ping. Before the ping, the connection may just be idle. A follower notices a silent leader within four.
+/// It closes a connection so many silent checks after its ping. A follower notices a silent leader within four.
+/// Silence before the ping does not count, because the connection may just be idle.
 const SILENT_CHECKS_MAX: u32 = 6;
 
 /// How often that number may double for one leader. On a slow network, a large request delays the ping.

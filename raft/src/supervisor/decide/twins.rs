@@ -13,7 +13,7 @@ pub(crate) struct Twin {
     pub(crate) has_leader: bool,
 }
 
-/// A twin with a leader acknowledges entries, which this directory lacks. So a member that starts, or that runs without a leader, halts for
+/// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, or that runs without a leader, halts for
 /// good. If it only ended, it would be started again and again, and take the twin's place at the twin's next restart.
 ///
 /// A twin without a leader proves nothing: it may be the outdated one. A start beside it is only refused.
