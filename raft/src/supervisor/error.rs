@@ -31,6 +31,12 @@ pub enum HealingError {
         /// Names the cluster of the data, in one line.
         reason: String,
     },
+    /// The backup cannot be restored.
+    #[error(transparent)]
+    Restore(io::Error),
+    /// The node does not start.
+    #[error(transparent)]
+    Start(#[from] StartError),
     /// Another process runs as this member, and has no leader.
     #[error(
         "the same member already runs at {}, from another copy of this data directory. Only one may run: keep the copy that has \
@@ -43,12 +49,6 @@ pub enum HealingError {
         /// Where the other process has answered.
         address: String,
     },
-    /// The backup cannot be restored.
-    #[error(transparent)]
-    Restore(io::Error),
-    /// The node does not start.
-    #[error(transparent)]
-    Start(#[from] StartError),
 }
 
 /// The message, because this is how a program ends if its `main` returns the error.
