@@ -61,12 +61,28 @@ fn a_recovery_beside_a_cluster_that_works_stops_and_either_side_can_be_compared_
 #[test]
 fn a_copy_of_a_running_member_halts_and_never_takes_its_place() {
     let mut pods = Pods::started(&[]);
+    let id = pods.member(1)["id"].clone();
     pods.processes[1] = None;
     assert!(Command::new("cp").arg("-a").args([pods.volume(1), pods.volume(3)]).status().unwrap().success());
     std::os::unix::fs::symlink(pods.volume(1), pods.volume(4)).unwrap();
-    pods.start(1, &[]);
-    pods.wait_for_voters(3, &[]);
     pods.list(5);
+
+    // A member without a leader may be the outdated one, so a start beside it is only refused.
+    pods.processes.fill_with(|| None);
+    pods.start(1, &[]);
+    let endpoint = pods.endpoints().remove(1);
+    let own_status = || {
+        let status = raftkv(&["status", "--json", "--endpoints", &endpoint], "");
+        let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+        status["nodes"].as_array()?.iter().find(|node| node["id"] == id).cloned()
+    };
+    pods.wait("the member runs", || own_status()?["term"].as_u64());
+    pods.start(3, &[]);
+    let message = pods.refusal(3);
+    assert!(message.contains("already runs") && !pods.volume(3).join("CONFLICT").exists(), "{message}");
+
+    pods.start(0, &[]);
+    pods.wait("the member has a leader", || own_status()?["leader"].as_u64());
     pods.expect_hold(3, "another copy");
 
     // This one has the very directory of the member.

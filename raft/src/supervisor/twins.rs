@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::decide::{Conflict, Step, Twin, twin_in_the_cluster};
+use super::decide::{Conflict, Step, Twin, TwinVerdict, start_beside, twin_in_the_cluster};
 use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
 use super::{Supervisor, at};
@@ -36,14 +36,12 @@ impl Supervisor {
         // The other process may run in this very directory. Then it still has the lock, or it is gone at the second search.
         self.on_disk(|disk, dir| disk.lock_dir(dir).map(drop).map_err(at(dir))).await?;
         let twins = self.find_twins(&identity, &listed, SEARCH_TIMEOUT).await;
-        if let Some(conflict) = twin_in_the_cluster(&twins, cluster) {
-            return self.change_files(&Step::Stop(conflict)).await;
-        }
-        match twins.into_iter().next() {
-            Some(Twin { address, .. }) => {
+        match start_beside(&twins, cluster) {
+            TwinVerdict::Start => Ok(()),
+            TwinVerdict::Refuse { address } => {
                 Err(HealingError::Twin { path: self.dir.location().to_owned(), address })
             }
-            None => Ok(()),
+            TwinVerdict::Halt(conflict) => self.change_files(&Step::Stop(conflict)).await,
         }
     }
 

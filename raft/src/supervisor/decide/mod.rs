@@ -74,7 +74,7 @@ pub(crate) use recovery_request::{
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
-pub(crate) use twins::{Twin, twin_in_the_cluster};
+pub(crate) use twins::{Twin, TwinVerdict, start_beside, twin_in_the_cluster};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };

@@ -15,11 +15,28 @@ pub(crate) struct Twin {
 
 /// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, or that runs without a leader, halts for
 /// good. If it only ended, it would be started again and again, and take the twin's place at the twin's next restart.
-///
-/// A twin without a leader proves nothing: it may be the outdated one. A start beside it is only refused.
 pub(crate) fn twin_in_the_cluster(twins: &[Twin], cluster: u128) -> Option<Conflict> {
     let twin = twins.iter().find(|twin| twin.has_leader || mutant!("twin-believed"))?;
     Some(Conflict { cause: Cause::Copied, cluster, addresses: vec![twin.address.clone()] })
+}
+
+/// What becomes of a start, after a search for twins.
+pub(crate) enum TwinVerdict {
+    Start,
+    /// The process ends, and leaves no marker.
+    Refuse {
+        address: String,
+    },
+    Halt(Conflict),
+}
+
+/// A twin without a leader proves nothing: it may be the outdated one. But the two could vote twice in a term, so the start is refused.
+pub(crate) fn start_beside(twins: &[Twin], cluster: u128) -> TwinVerdict {
+    match (twin_in_the_cluster(twins, cluster), twins.first()) {
+        (Some(conflict), _) => TwinVerdict::Halt(conflict),
+        (None, Some(twin)) => TwinVerdict::Refuse { address: twin.address.clone() },
+        (None, None) => TwinVerdict::Start,
+    }
 }
 
 #[cfg(test)]
