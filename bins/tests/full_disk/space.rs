@@ -56,6 +56,12 @@ fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
     if !in_a_namespace("space::the_log_for_an_absent_member_is_freed_when_it_has_caught_up") {
         return;
     }
+    assert!((0..5).any(|_| is_log_freed_while_idle()), "the log was never kept, or the members never idle");
+}
+
+/// Fails unless the space comes back. Returns `false` if that shows nothing about idle members: an election, for example, adds an entry,
+/// and the checkpoint after it frees the log too.
+fn is_log_freed_while_idle() -> bool {
     let mut cluster = with_defaults_on_disks_of(LARGE);
     put_noise(&cluster, NOISE_BYTES, || {});
     cluster.kill(3);
@@ -65,12 +71,17 @@ fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
     // The last checkpoint and the last snapshot come before the member returns, so neither can free the log.
     (1..=2).for_each(|id| cluster.take_snapshot(id));
     run(sleep_ms(12_000));
+    let before = cluster.node_status(1).unwrap();
     cluster.start(3);
     for id in 1..=3 {
         run(eventually(&format!("node {id} frees its space"), || async {
             used_bytes(&cluster, id) <= 20 * MIB
         }));
     }
+    let after = cluster.node_status(1).unwrap();
+    println!("before: {before}\nafter: {after}");
+    let was_kept = before["log_bytes"].as_u64().unwrap() > 20 * MIB;
+    was_kept && ["checkpoint", "snapshot", "snapshot_bytes"].iter().all(|field| before[field] == after[field])
 }
 
 #[test]
