@@ -14,7 +14,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::core::{Reason, RequestError, Term};
+use raft::core::{Reason, RequestError, Space, Term};
 
 pub(crate) use checkpoints::{CheckpointEntry, Proposal};
 
@@ -391,12 +391,12 @@ impl Leases {
         }
     }
 
-    /// When the next [`CheckpointEntry`] is due, if the last applied entry has the cluster time `applied_ms`.
-    pub(crate) fn next_proposal_ms(&self, applied_ms: u64) -> Option<u64> {
+    /// When the next [`CheckpointEntry`] is due, if the last applied entry has the cluster time `applied_ms`. `space` is the leader's.
+    pub(crate) fn next_proposal_ms(&self, applied_ms: u64, space: Space) -> Option<u64> {
         // An expired lease may wait long for disk space. Once the log shows that its time is over, more entries would only fill the disk.
         let is_overdue = |id| self.open.get(id).is_some_and(|lease| lease.is_overdue);
         let earliest = self.by_checkpoint.iter().find(|(at, id)| *at > applied_ms || !is_overdue(id));
-        let next_ms = self.schedule.next_ms(applied_ms, earliest.map(|(at, _)| *at));
+        let next_ms = self.schedule.next_ms(applied_ms, earliest.map(|(at, _)| *at), space);
         // Renewals that wait are still answered.
         next_ms.filter(|_| !self.is_paused || self.schedule.has_renewals())
     }

@@ -24,7 +24,8 @@ impl Service {
         }
         let applied_ms = node.reader.cluster_time_ms();
         let now_ms = self.local.time.stamp(leadership, || applied_ms);
-        let due_ms = node.reader.leases().next_proposal_ms(applied_ms)?;
+        let space = raft::internal::disk_health(&node.raft).space;
+        let due_ms = node.reader.leases().next_proposal_ms(applied_ms, space)?;
         if due_ms > now_ms {
             return Some(Duration::from_millis(due_ms - now_ms));
         }

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raft::core::{Reason, Term};
+use raft::core::{Reason, Space, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::command::LeaseId;
@@ -26,6 +26,9 @@ const FORMAT: u8 = 3;
 const LEASES_MAX: usize = 4096;
 /// The minimum time between two entries, unless renewals wait.
 pub(super) const PAUSE_MS: u64 = 100;
+/// The time between two empty entries while disk space is low, unless the term is young. No snapshot may fit to replace them, and deletes
+/// need the rest of the space.
+const LOW_SPACE_PAUSE_MS: u64 = 1_000;
 /// A lease that is not renewed within this time after its grant gets a checkpoint.
 const FIRST_RENEWAL_MS: u64 = 1_000;
 /// The longest grace period.
@@ -142,7 +145,7 @@ impl Schedule {
 
     /// When the next entry is due. `applied_ms` is the time of the last one of any kind, and `earliest_ms` the earliest
     /// checkpoint.
-    pub(super) fn next_ms(&self, applied_ms: u64, earliest_ms: Option<u64>) -> Option<u64> {
+    pub(super) fn next_ms(&self, applied_ms: u64, earliest_ms: Option<u64>, space: Space) -> Option<u64> {
         if self.has_renewals() {
             return Some(0);
         }
@@ -151,7 +154,11 @@ impl Schedule {
         let tick_ms = earliest_ms.map(|earliest_ms| {
             let (left_ms, led_ms) =
                 (earliest_ms.saturating_sub(applied_ms), applied_ms.saturating_sub(self.began_ms));
-            applied_ms.saturating_add((left_ms / 10).min(led_ms / 2).max(raft::drawn!(PAUSE_MS, 8)))
+            let mut pause_ms = left_ms / 10;
+            if space != Space::Ample && !raft::mutant!("ttl-fills-log") {
+                pause_ms = pause_ms.max(LOW_SPACE_PAUSE_MS);
+            }
+            applied_ms.saturating_add(pause_ms.min(led_ms / 2).max(raft::drawn!(PAUSE_MS, 8)))
         });
         let due_ms = self.by_time.first().map(|(at_ms, _)| *at_ms);
         due_ms.into_iter().chain(tick_ms).min().map(|at_ms| at_ms.max(self.paused_until_ms))

@@ -89,6 +89,7 @@ struct Leader {
     applied_ms: u64,
     now_ms: u64,
     entries: usize,
+    space: Space,
 }
 
 impl Leader {
@@ -97,7 +98,7 @@ impl Leader {
         let mut leases = Leases::default();
         leases.lead(Term(1), 0);
         leases.grant(A, TTL_MS, 0);
-        Self { leases, applied_ms: 0, now_ms: 0, entries: 0 }
+        Self { leases, applied_ms: 0, now_ms: 0, entries: 0, space: Space::Ample }
     }
 
     fn commit(&mut self, proposal: Proposal) {
@@ -111,7 +112,7 @@ impl Leader {
     fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 10 {
             self.now_ms += 10;
-            if self.leases.next_proposal_ms(self.applied_ms).is_some_and(|at| at <= self.now_ms) {
+            if self.leases.next_proposal_ms(self.applied_ms, self.space).is_some_and(|at| at <= self.now_ms) {
                 let proposal = self.leases.take_proposal(self.now_ms);
                 self.commit(proposal);
             }
@@ -147,6 +148,14 @@ fn an_abandoned_lease_keeps_its_remaining_time() {
     leader.pass(7_000);
     leader.replace();
     assert!((3_000..=3_400).contains(&leader.left_ms()), "{}", leader.left_ms());
+}
+
+#[test]
+fn an_abandoned_lease_takes_about_one_entry_a_second_while_space_is_low() {
+    let mut leader = Leader { space: Space::Low, ..Leader::new() };
+    leader.pass(TTL_MS);
+    assert!(leader.entries <= 13, "{}", leader.entries);
+    assert!(leader.now_ms - leader.applied_ms <= 1_000, "{}", leader.applied_ms);
 }
 
 #[test]
