@@ -9,7 +9,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft::address::overlap;
+use raft::address::{host_port, overlap, split};
 use raft::blocking::{Worker, run_on};
 use raft::clock::{self, SharedClock};
 use raft::core::{Configuration, NodeId};
@@ -165,11 +165,22 @@ fn of_list(configuration: &Configuration, list: &Result<MemberList, String>) -> 
     };
     let strangers = list.iter().filter(|(name, address)| !is_member(name, address));
     let unlisted = members.iter().filter(|(name, _)| !name.is_empty() && !list.contains_key(name));
+    let other_schemes = members.iter().filter_map(|(name, address)| {
+        let listed = list.get(name).filter(|listed| differ_only_in_scheme(listed, address))?;
+        Some(format!("lists {name} at {listed}, but it is at {address}; a new disk could not join"))
+    });
     strangers
         .map(|(name, address)| format!("lists {name} at {address}, but there is no such member"))
+        .chain(other_schemes)
         .chain(unlisted.map(|(name, _)| format!("does not list the member {name}")))
         .map(concern)
         .collect()
+}
+
+/// Whether two lists of addresses overlap, but one has `http` where the other has `https`. An address without a scheme fits both.
+fn differ_only_in_scheme(list: &str, other: &str) -> bool {
+    let fits = |a: &str, b: &str| a == b || a == host_port(b) || host_port(a) == b;
+    overlap(list, other) && !split(list).any(|a| split(other).any(|b| fits(a, b)))
 }
 
 #[cfg(test)]
@@ -186,7 +197,7 @@ mod tests {
             (NodeId(id), Member { incarnation, address: address.to_owned(), context })
         };
         Configuration {
-            nodes: [(1, "a", "a:1"), (2, "b", "b:1"), (3, "", "c:1")].map(member).into(),
+            nodes: [(1, "a", "a:1"), (2, "b", "https://b:1"), (3, "", "c:1")].map(member).into(),
             ..Configuration::default()
         }
     }
@@ -233,6 +244,10 @@ mod tests {
             of_list(&configuration(), &Ok(list)).into_iter().map(|it| it.text).collect::<Vec<_>>().join("; ")
         };
         assert_eq!(differences(&[("a", "http://a:1"), ("b", "b:1"), ("c", "c:1")]), "");
+        assert_eq!(
+            differences(&[("a", "a:1"), ("b", "http://b:1")]),
+            "lists b at http://b:1, but it is at https://b:1; a new disk could not join"
+        );
         assert_eq!(
             differences(&[("a", "a:2")]),
             "lists a at a:2, but there is no such member; does not list the member b"
