@@ -1,8 +1,9 @@
 //! Histories conflict. A member stops with its data in place, and `raftkv conflict` shows what each side has.
 
 use raft::codec::{decode_body, encode_frame, first_frame};
-use raft::core::{Index, LogId, Term};
-use raft::identity::ClusterId;
+use raft::core::{Index, LogId, NodeId, Term};
+use raft::disk::RealDisk;
+use raft::identity::{self, ClusterId};
 
 use super::*;
 
@@ -92,6 +93,29 @@ fn a_copy_of_a_running_member_halts_and_never_takes_its_place() {
 
     pods.processes[1] = None;
     pods.expect_hold(3, "another copy");
+}
+
+#[test]
+fn a_disk_from_an_image_that_was_made_before_the_cluster_does_not_return_as_the_old_voter() {
+    let mut pods = Pods::started(&[]);
+    let start_from_image = |pods: &mut Pods, pod| {
+        pods.wipe(pod);
+        identity::open(&RealDisk, &pods.volume(pod), NodeId(1), 7).unwrap();
+        pods.start(pod, &[]);
+    };
+    pods.processes.fill_with(|| None);
+    (0..3).for_each(|pod| start_from_image(&mut pods, pod));
+    pods.wait_for_voters(3, &[]);
+    let image = identity::open(&RealDisk, &pods.volume(3), NodeId(1), 7).unwrap();
+    for pod in 0..3 {
+        let identity = identity::load(&RealDisk, &pods.volume(pod)).unwrap().unwrap();
+        assert_ne!(identity.incarnation, image.incarnation, "m{pod}");
+    }
+    for pod in 0..2 {
+        start_from_image(&mut pods, pod);
+        let message = pods.refusal(pod);
+        assert!(message.contains("does not hold the data of a member"), "{message}");
+    }
 }
 
 /// The old disk has forgotten its vote. So the entries of both sides have the same terms and indexes.

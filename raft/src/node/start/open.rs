@@ -16,6 +16,7 @@ use crate::datadir;
 use crate::datadir::HaltMarker;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
+use crate::formation::NO_ID;
 use crate::history::History;
 use crate::identity::{self, Identity};
 use crate::node::options::NodeOptions;
@@ -80,18 +81,18 @@ pub(super) fn open_identity(
     let found = formats::check(disk, options)?;
     let is_new = found.is_none();
     space::release_if_low(disk.as_ref(), dir, &options.space).map_err(at)?;
+    let seed = SplitMix64::derived(options.core.seed, now.0).next_u64();
     // A node that has never been in a cluster has promised nothing, so it may take another id.
-    if let Some(found) = found.filter(|found| found.cluster.is_none() && !found.log_created)
-        && found.member != options.core.id
-    {
-        identity::store(disk.as_ref(), dir, &Identity { member: options.core.id, ..found })?;
+    if let Some(found) = found.filter(|found| found.cluster.is_none() && !found.log_created) {
+        let mut next = Identity { member: options.core.id, ..found.clone() };
+        if is_unrecorded(&found, options) && identity::refuse_orphans(disk.as_ref(), dir).is_ok() {
+            next.incarnation = SplitMix64::new(seed).next_u64();
+        }
+        if next != found {
+            identity::store(disk.as_ref(), dir, &next)?;
+        }
     }
-    let identity = identity::open(
-        disk.as_ref(),
-        dir,
-        options.core.id,
-        SplitMix64::derived(options.core.seed, now.0).next_u64(),
-    )?;
+    let identity = identity::open(disk.as_ref(), dir, options.core.id, seed)?;
     if let Some(hold) = HaltMarker::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
         return Err(at(std::io::Error::other(hold.explain(dir))));
     }
@@ -101,6 +102,19 @@ pub(super) fn open_identity(
     }
     let origin = if identity.cluster.is_none() { origin::find(disk, dir, options.join)? } else { None };
     Ok(Claimed { lock, identity, is_new, origin })
+}
+
+/// Whether the record of the cluster that this node is to form cannot have the incarnation in `found`, which is in no cluster yet.
+///
+/// The node then takes a new one, because its directory may be from a machine image. If the cluster recorded the image's incarnation, a
+/// machine that is set up from that image again would return as the old voter, without its votes and entries.
+///
+/// Any other node keeps its incarnation. It may have told it to the others just before a crash.
+fn is_unrecorded(found: &Identity, options: &NodeOptions) -> bool {
+    let id = options.core.id;
+    let creates_record = options.members.keys().next() == Some(&id);
+    let is_of_another_founder = found.member != id && found.member != NO_ID;
+    !options.join && (creates_record || is_of_another_founder) && !crate::mutant!("image-keeps-incarnation")
 }
 
 /// Removes the files that a refused first start has created. They do no harm, so errors and crashes do not matter.
