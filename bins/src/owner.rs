@@ -39,7 +39,14 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
 
 /// Fails if this user may not read one of a member's files. A check or a recovery would take that file for damaged.
 pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
-    let names = [datadir::LOGS, datadir::SNAPSHOTS, datadir::STORE, datadir::HISTORY, datadir::HISTORY_COPY];
+    let names = [
+        datadir::LOGS,
+        datadir::SNAPSHOTS,
+        datadir::STORE,
+        datadir::HISTORY,
+        datadir::HISTORY_COPY,
+        datadir::IDENTITY,
+    ];
     let mut paths = Vec::from(names.map(|name| dir.join(name)));
     while let Some(path) = paths.pop() {
         if open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).err()
@@ -69,6 +76,20 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Adds a file that this user may not use to the reason why a member has ended. One run as root leaves such files.
+pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
+    match expect_readable(dir).and_then(|()| expect_writable(dir)) {
+        Ok(()) => failure,
+        Err(denied) => {
+            let user = geteuid().as_raw();
+            Failure::NotDone(format!(
+                "{failure}. {denied}. If this is the member's user: chown -R {user} {}",
+                dir.display()
+            ))
+        }
+    }
 }
 
 /// A command that only reads a member's files still locks them. If root created the lock file for that, the member could not start.

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{decode_body, encode_frame, first_frame};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, Term};
 use crate::datadir;
+use crate::disk::bad_sectors::is_process_limit;
 use crate::disk::{Disk, OpenMode};
 
 /// The name of the file in a data directory.
@@ -176,11 +177,16 @@ impl State {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History(Arc<Mutex<State>>);
 
+fn read_bytes(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
+    let file = disk.open(path, OpenMode::Read)?;
+    let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX.into()) as usize];
+    file.read_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
 /// The incarnation and the marks in a file. `None` if it is missing or damaged.
 fn decode(disk: &dyn Disk, path: &Path) -> Option<(u64, VecDeque<Mark>)> {
-    let file = disk.open(path, OpenMode::Read).ok()?;
-    let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX.into()) as usize];
-    file.read_at(&mut bytes, 0).ok()?;
+    let bytes = read_bytes(disk, path).ok()?;
     let (format, owner, marks): (u32, u64, VecDeque<Mark>) =
         decode_body(first_frame(&bytes, FILE_BYTES_MAX).ok()??).ok()?;
     (format == FORMAT).then_some((owner, marks))
@@ -222,6 +228,9 @@ impl History {
     /// Reads the outline at a start, and writes both files again unless they agree.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Self> {
         for path in damaged_outlines(disk, dir) {
+            if let Some(error) = read_bytes(disk, &path).err().filter(is_process_limit) {
+                return Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())));
+            }
             tracing::error!(file = %path.display(), "an outline of the committed entries is damaged; check the disk");
         }
         let history = Self::load(disk, dir, incarnation);

@@ -347,8 +347,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     };
     let ended = kv::internal::supervise(intent, &setup, &environment, &process, Box::pin(stop.wait())).await;
     process.flush_journal().await;
-    let reason = ended.map_err(|failure| outcome::explain(failure, &config))?;
-    outcome::exit_code(&reason, &config)
+    let outcome = match ended {
+        Ok(reason) => outcome::exit_code(&reason, &config),
+        Err(failure) => Err(outcome::explain(failure, &config)),
+    };
+    outcome.map_err(|failure| crate::owner::with_denied_file(failure, &config.data_dir))
 }
 
 fn lookout(intent: &Intent, setup: &NodeSetup, environment: Environment) -> Lookout {

@@ -256,6 +256,9 @@ impl Check<'_> {
             progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
             file.verify(&mut versions.blocks.rows());
             let damaged = file.wanted().len();
+            if let Some(error) = file.process_limit().filter(|_| damaged > 0) {
+                return Err(error);
+            }
             let wanted = wanted_values(versions, versions.saved_floor, file)?;
             if file.wanted().len() < damaged {
                 self.found(&file.path(), "it has damage in compacted values, which nobody reads");

@@ -321,6 +321,10 @@ fn examine(reader: &KvReader, file: &Arc<ValueFile>) -> Result<Vec<WantedValue>,
     let (versions, floor) = reader.versions();
     let wanted = wanted_values(&versions, floor, file)?;
     for value in wanted.iter().filter(|value| value.search.is_some_and(|it| it.since.is_none())) {
+        if let Some(error) = file.process_limit() {
+            tracing::error!(%error, "values are not served until they can be read or a copy is found; check the owner of the file, and the limits of this process");
+            break;
+        }
         tracing::error!(
             key = %value.row.key.escape_ascii(), revision = value.position().revision, file = %file.path().display(),
             "a value is damaged; it is not served until a copy is found; check the disk"

@@ -25,6 +25,15 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
 }
 
+/// Whether this process lacks the permission, the memory or the file descriptors to read a file, which may well be intact.
+#[must_use]
+pub fn is_process_limit(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::ACCESS | Errno::PERM | Errno::NOMEM | Errno::MFILE | Errno::NFILE)
+    )
+}
+
 /// Like [`File::read_at`], but gives zeros for bad sectors, so the caller's checksums find them as they find a flipped bit. After
 /// an error, each sector is read again. So a single transient error costs nothing.
 ///

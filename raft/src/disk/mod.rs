@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-mod bad_sectors;
+pub(crate) mod bad_sectors;
 pub(crate) mod real;
 pub use crate::datadir::remove;
 #[doc(hidden)]

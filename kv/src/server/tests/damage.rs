@@ -262,6 +262,21 @@ fn a_value_that_cannot_be_read_comes_from_another_member() {
 }
 
 #[test]
+fn a_lack_of_file_descriptors_is_told_from_a_bad_sector() {
+    const EMFILE: i32 = 24;
+    run(async {
+        let mut members = Members::new(1).await;
+        let file = members.node(0).reader().value_files().1.iter().next().unwrap().clone();
+        members.stop(0).await;
+        members.disk.fail([(file.path(), 0)]);
+        assert!(file.read(0..1, &mut None).is_err() && file.process_limit().is_none());
+        members.disk.fail_once(EMFILE);
+        assert!(file.read(0..1, &mut None).is_err());
+        assert!(file.process_limit().unwrap().to_string().contains("Too many open files"));
+    });
+}
+
+#[test]
 fn the_last_copy_of_a_value_is_not_given_up_while_it_cannot_be_read() {
     run(async {
         let mut members = Members::new(1).await;

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raft::disk::{File, OpenMode};
+use raft::internal::is_process_limit;
 
 use super::record::{self, HOLE};
 use super::{DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
@@ -41,6 +42,8 @@ pub(crate) struct ValueFile {
     damage: Mutex<BTreeMap<usize, Repair>>,
     /// The checksum of each slot's confirmed record, or 0.
     confirmed: Box<[AtomicU32]>,
+    /// The number of the last error that was a [limit of this process](is_process_limit), or 0.
+    limit_errno: AtomicI32,
 }
 
 /// What the bytes in a slot are.
@@ -57,7 +60,16 @@ impl ValueFile {
     pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table, fingerprints: Fingerprints) -> Self {
         let holes = table.holes();
         let confirmed = (0..table.len()).map(|_| AtomicU32::new(0)).collect();
-        Self { dir, number, table, fingerprints, holes, damage: Mutex::default(), confirmed }
+        Self {
+            dir,
+            number,
+            table,
+            fingerprints,
+            holes,
+            damage: Mutex::default(),
+            confirmed,
+            limit_errno: AtomicI32::new(0),
+        }
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -74,6 +86,21 @@ impl ValueFile {
 
     /// Reads these bytes, or as many as there are. A missing file has none.
     pub(crate) fn read(&self, place: Range<usize>, open: &mut OpenFile) -> io::Result<Vec<u8>> {
+        self.open_and_read(place, open).inspect_err(|error| {
+            if is_process_limit(error) {
+                self.limit_errno.store(error.raw_os_error().unwrap_or(0), Ordering::Relaxed);
+            }
+        })
+    }
+
+    /// Why a read has failed, if this process was the cause. The values are repaired like damaged ones, so the member goes on, but no
+    /// message may blame the disk.
+    pub(crate) fn process_limit(&self) -> Option<StoreError> {
+        let errno = self.limit_errno.load(Ordering::Relaxed);
+        (errno != 0).then(|| self.failed(io::Error::from_raw_os_error(errno)))
+    }
+
+    fn open_and_read(&self, place: Range<usize>, open: &mut OpenFile) -> io::Result<Vec<u8>> {
         let file = match open.take().filter(|(number, _)| *number == self.number) {
             Some((_, file)) => file,
             None => match self.dir.disk.open(&self.path(), OpenMode::Read) {
