@@ -16,7 +16,6 @@ use crate::datadir;
 use crate::datadir::HaltMarker;
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, SharedDisk};
-use crate::formation::NO_ID;
 use crate::history::History;
 use crate::identity::{self, Identity};
 use crate::node::options::NodeOptions;
@@ -82,10 +81,11 @@ pub(super) fn open_identity(
     let is_new = found.is_none();
     space::release_if_low(disk.as_ref(), dir, &options.space).map_err(at)?;
     let seed = SplitMix64::derived(options.core.seed, now.0).next_u64();
-    // A node that has never been in a cluster has promised nothing, so it may take another id.
+    // A node that has never been in a cluster has neither voted nor acknowledged, so it may take another id.
     if let Some(found) = found.filter(|found| found.cluster.is_none() && !found.log_created) {
         let mut next = Identity { member: options.core.id, ..found.clone() };
-        if is_unrecorded(&found, options) && identity::refuse_orphans(disk.as_ref(), dir).is_ok() {
+        // Beside data, the identity may only be outdated, and its incarnation is the one of the log.
+        if must_redraw_incarnation(&found, options) && identity::refuse_orphans(disk.as_ref(), dir).is_ok() {
             next.incarnation = SplitMix64::new(seed).next_u64();
         }
         if next != found {
@@ -104,17 +104,23 @@ pub(super) fn open_identity(
     Ok(Claimed { lock, identity, is_new, origin })
 }
 
-/// Whether the record of the cluster that this node is to form cannot have the incarnation in `found`, which is in no cluster yet.
+/// Whether a founder gives up the incarnation in `found`, an identity that is in no cluster yet.
 ///
-/// The node then takes a new one, because its directory may be from a machine image. If the cluster recorded the image's incarnation, a
-/// machine that is set up from that image again would return as the old voter, without its votes and entries.
+/// Its directory may be from a machine image. If the cluster recorded the image's incarnation, a machine that is set up from that image
+/// again would return as the old voter, without its votes and entries. There are two cases:
 ///
-/// Any other node keeps its incarnation. It may have told it to the others just before a crash.
-fn is_unrecorded(found: &Identity, options: &NodeOptions) -> bool {
-    let id = options.core.id;
-    let creates_record = options.members.keys().next() == Some(&id);
-    let is_of_another_founder = found.member != id && found.member != NO_ID;
-    !options.join && (creates_record || is_of_another_founder) && !crate::mutant!("image-keeps-incarnation")
+/// - This node creates the record. It has none, so none exists.
+/// - The identity is that of another founder. A list that changes during an interrupted bootstrap looks the same, and the node is then
+///   refused like a wiped one. That loses no data.
+///
+/// Any other node keeps its incarnation, because the others may have recorded it just before a crash.
+fn must_redraw_incarnation(found: &Identity, options: &NodeOptions) -> bool {
+    let was_founder = options.members.contains_key(&found.member);
+    if options.join || !was_founder || crate::mutant!("image-keeps-incarnation") {
+        return false;
+    }
+    let creates_record = options.members.keys().next() == Some(&options.core.id);
+    creates_record || found.member != options.core.id
 }
 
 /// Removes the files that a refused first start has created. They do no harm, so errors and crashes do not matter.
