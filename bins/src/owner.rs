@@ -80,6 +80,10 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
 
 /// Adds a file that this user may not use to the reason why a member has ended. One run as root leaves such files.
 pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
+    // Nobody must be told to take over a directory that was only named by mistake.
+    if !dir.join(datadir::IDENTITY).exists() {
+        return failure;
+    }
     match expect_readable(dir).and_then(|()| expect_writable(dir)) {
         Ok(()) => failure,
         Err(denied) => {

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{decode_body, encode_frame, first_frame};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, Term};
 use crate::datadir;
-use crate::disk::bad_sectors::is_process_limit;
+use crate::disk::bad_sectors::is_caused_by_process;
 use crate::disk::{Disk, OpenMode};
 
 /// The name of the file in a data directory.
@@ -228,7 +228,7 @@ impl History {
     /// Reads the outline at a start, and writes both files again unless they agree.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<Self> {
         for path in damaged_outlines(disk, dir) {
-            if let Some(error) = read_bytes(disk, &path).err().filter(is_process_limit) {
+            if let Some(error) = read_bytes(disk, &path).err().filter(is_caused_by_process) {
                 return Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())));
             }
             tracing::error!(file = %path.display(), "an outline of the committed entries is damaged; check the disk");

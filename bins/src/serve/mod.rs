@@ -42,6 +42,7 @@ use crate::commands::recover::{data_dir, dir_to_recover};
 use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
 use crate::failure::Failure;
 use crate::net::{NodeNet, PeerNet, on_threads};
+use crate::owner::with_denied_file;
 use crate::serve::host::Process;
 use crate::serve::observer::Measurements;
 use crate::serve::root_password::RootPassword;
@@ -291,7 +292,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     }
     let (args, log_format) = args.with_config_file(global.log_format)?;
     let args = args.after_restore()?;
-    let member = args.data_dir().map(|dir| member_id::of(&dir)).transpose()?.flatten();
+    let member = args
+        .data_dir()
+        .map(|dir| member_id::of(&dir).map_err(|failure| with_denied_file(failure, &dir)))
+        .transpose()?
+        .flatten();
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
@@ -351,7 +356,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         Ok(reason) => outcome::exit_code(&reason, &config),
         Err(failure) => Err(outcome::explain(failure, &config)),
     };
-    outcome.map_err(|failure| crate::owner::with_denied_file(failure, &config.data_dir))
+    outcome.map_err(|failure| with_denied_file(failure, &config.data_dir))
 }
 
 fn lookout(intent: &Intent, setup: &NodeSetup, environment: Environment) -> Lookout {

@@ -256,7 +256,9 @@ impl Check<'_> {
             progress(format_args!("verifying the values: file {} of {}", done + 1, files.len()));
             file.verify(&mut versions.blocks.rows());
             let damaged = file.wanted().len();
-            if let Some(error) = file.process_limit().filter(|_| damaged > 0) {
+            if damaged > 0
+                && let Some(error) = file.process_error()
+            {
                 return Err(error);
             }
             let wanted = wanted_values(versions, versions.saved_floor, file)?;

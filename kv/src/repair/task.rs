@@ -321,7 +321,7 @@ fn examine(reader: &KvReader, file: &Arc<ValueFile>) -> Result<Vec<WantedValue>,
     let (versions, floor) = reader.versions();
     let wanted = wanted_values(&versions, floor, file)?;
     for value in wanted.iter().filter(|value| value.search.is_some_and(|it| it.since.is_none())) {
-        if let Some(error) = file.process_limit() {
+        if let Some(error) = file.process_error() {
             tracing::error!(%error, "values are not served until they can be read or a copy is found; check the owner of the file, and the limits of this process");
             break;
         }

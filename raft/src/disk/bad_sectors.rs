@@ -27,7 +27,7 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 
 /// Whether this process lacks the permission, the memory or the file descriptors to read a file, which may well be intact.
 #[must_use]
-pub fn is_process_limit(error: &io::Error) -> bool {
+pub fn is_caused_by_process(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::ACCESS | Errno::PERM | Errno::NOMEM | Errno::MFILE | Errno::NFILE)

@@ -268,11 +268,11 @@ fn a_lack_of_file_descriptors_is_told_from_a_bad_sector() {
         let mut members = Members::new(1).await;
         let file = members.node(0).reader().value_files().1.iter().next().unwrap().clone();
         members.stop(0).await;
-        members.disk.fail([(file.path(), 0)]);
-        assert!(file.read(0..1, &mut None).is_err() && file.process_limit().is_none());
         members.disk.fail_once(EMFILE);
         assert!(file.read(0..1, &mut None).is_err());
-        assert!(file.process_limit().unwrap().to_string().contains("Too many open files"));
+        assert!(file.process_error().unwrap().to_string().contains("Too many open files"));
+        members.disk.fail([(file.path(), 0)]);
+        assert!(file.read(0..1, &mut None).is_err() && file.process_error().is_none());
     });
 }
 

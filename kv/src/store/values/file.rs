@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raft::disk::{File, OpenMode};
-use raft::internal::is_process_limit;
+use raft::internal::is_caused_by_process;
 
 use super::record::{self, HOLE};
 use super::{DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
@@ -42,8 +42,8 @@ pub(crate) struct ValueFile {
     damage: Mutex<BTreeMap<usize, Repair>>,
     /// The checksum of each slot's confirmed record, or 0.
     confirmed: Box<[AtomicU32]>,
-    /// The number of the last error that was a [limit of this process](is_process_limit), or 0.
-    limit_errno: AtomicI32,
+    /// The number of the last error, if it was [caused by this process](is_caused_by_process). Otherwise 0.
+    process_errno: AtomicI32,
 }
 
 /// What the bytes in a slot are.
@@ -68,7 +68,7 @@ impl ValueFile {
             holes,
             damage: Mutex::default(),
             confirmed,
-            limit_errno: AtomicI32::new(0),
+            process_errno: AtomicI32::new(0),
         }
     }
 
@@ -87,16 +87,15 @@ impl ValueFile {
     /// Reads these bytes, or as many as there are. A missing file has none.
     pub(crate) fn read(&self, place: Range<usize>, open: &mut OpenFile) -> io::Result<Vec<u8>> {
         self.open_and_read(place, open).inspect_err(|error| {
-            if is_process_limit(error) {
-                self.limit_errno.store(error.raw_os_error().unwrap_or(0), Ordering::Relaxed);
-            }
+            let errno = if is_caused_by_process(error) { error.raw_os_error() } else { None };
+            self.process_errno.store(errno.unwrap_or(0), Ordering::Relaxed);
         })
     }
 
     /// Why a read has failed, if this process was the cause. The values are repaired like damaged ones, so the member goes on, but no
     /// message may blame the disk.
-    pub(crate) fn process_limit(&self) -> Option<StoreError> {
-        let errno = self.limit_errno.load(Ordering::Relaxed);
+    pub(crate) fn process_error(&self) -> Option<StoreError> {
+        let errno = self.process_errno.load(Ordering::Relaxed);
         (errno != 0).then(|| self.failed(io::Error::from_raw_os_error(errno)))
     }
 
@@ -220,6 +219,10 @@ impl ValueFile {
         let is_hole = self.is_hole(slot);
         if is_hole && record == HOLE {
             return self.state(slot).unwrap_or(Repair::Lost);
+        }
+        if !record.is_empty() {
+            // These bytes could be read, so an earlier error does not explain them.
+            self.process_errno.store(0, Ordering::Relaxed);
         }
         let found = || {
             raft::sometimes!("values/damage-found");
