@@ -56,12 +56,12 @@ fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
     if !in_a_namespace("space::the_log_for_an_absent_member_is_freed_when_it_has_caught_up") {
         return;
     }
-    assert!((0..5).any(|_| is_log_freed_while_idle()), "the log was never kept, or the members never idle");
+    assert!((0..5).any(|_| try_to_free_an_idle_log()), "the log was never kept, or the members never idle");
 }
 
 /// Fails unless the space comes back. Returns `false` if that shows nothing about idle members: an election, for example, adds an entry,
 /// and the checkpoint after it frees the log too.
-fn is_log_freed_while_idle() -> bool {
+fn try_to_free_an_idle_log() -> bool {
     let mut cluster = with_defaults_on_disks_of(LARGE);
     put_noise(&cluster, NOISE_BYTES, || {});
     cluster.kill(3);
