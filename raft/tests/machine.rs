@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raft::core::NodeId;
 use raft::machine::{Context, Machine, Node, Observer, Options, Reason, RequestError};
-use raft::node::{Environment, StopReason};
+use raft::node::{Environment, StartError, StopReason};
 use serde::{Deserialize, Serialize};
 
 /// `apply` panics after it has added this word.
@@ -92,6 +92,17 @@ async fn every_member_answers_and_two_of_three_suffice() {
     assert!(matches!(stopped[0].call("late".to_owned()).await, Err(RequestError::NotDone(_))));
     assert_eq!(others[0].call("word 4".to_owned()).await.unwrap(), 4);
     assert_eq!(others[1].read(|words| words.0.len()).await.unwrap(), 4);
+}
+
+#[tokio::test]
+async fn a_start_waits_for_the_previous_node_in_its_directory() {
+    let cluster = Cluster::of::<1>();
+    let previous = cluster.start(1).await;
+    let error = Node::<Words>::start(cluster.options(1)).await.err().unwrap();
+    assert!(matches!(error, StartError::Locked { .. }), "{error}");
+
+    previous.shutdown().await;
+    assert_eq!(cluster.start(1).await.call("word".to_owned()).await.unwrap(), 1);
 }
 
 #[tokio::test]

@@ -140,7 +140,7 @@ names! {
     /// The next `FORCED`.
     FORCED_STAGED = "FORCED.tmp", "{}", "supervisor", Temporary;
 
-    /// After a split brain, keeps the member stopped until a person has chosen a side.
+    /// Keeps the member stopped: after a split brain, after a recovery has fenced it, or because this directory is a copy.
     CONFLICT = "CONFLICT", "{}", "supervisor", Record;
     /// The next `CONFLICT`.
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "supervisor", Temporary;

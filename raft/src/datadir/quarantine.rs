@@ -20,7 +20,11 @@ pub(crate) fn is_quarantine_of(name: &str, member: u64) -> bool {
     stem == format!("{QUARANTINE_PREFIX}{member}") && number.parse::<u8>().is_ok()
 }
 
-/// Whether a data directory has such a folder, finished or not.
+/// Whether a data directory has such a folder, finished or not. A directory that does not exist has none.
 pub(crate) fn has_quarantine(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
-    Ok(disk.list(dir)?.iter().any(|name| name == QUARANTINE_BEGUN || is_quarantine(name)))
+    match disk.list(dir) {
+        Ok(names) => Ok(names.iter().any(|name| name == QUARANTINE_BEGUN || is_quarantine(name))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
 }

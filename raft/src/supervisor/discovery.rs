@@ -240,21 +240,21 @@ impl Discovery<'_> {
     }
 
     /// Whether a backup makes this member a cluster of one, without anybody having forced that.
-    fn restores_unforced(&self) -> bool {
+    fn begins_alone_unforced(&self) -> bool {
         matches!(
             self.supervisor.life_cycle().options.founding,
             Bootstrap::Restore | Bootstrap::AloneIfUnopposed
         )
     }
 
-    fn restores(&self) -> bool {
+    fn is_set_to_restore(&self) -> bool {
         self.supervisor.life_cycle().options.founding == Bootstrap::Restore
     }
 
     /// Whether this member has restored a backup, but has seen a cluster that may have later writes. Then it bootstraps none, and no other
     /// member must do so either.
     fn must_announce_cluster(&self, view: &View) -> bool {
-        view.own == LocalState::Backup && self.restores() && self.supervisor.life_cycle().has_seen_cluster()
+        view.own == LocalState::Backup && self.is_set_to_restore() && self.supervisor.life_cycle().has_seen_cluster()
     }
 
     async fn responder(&self, view: &View) -> Result<ProbeResponder, StartError> {
@@ -263,7 +263,7 @@ impl Discovery<'_> {
         let identity = self.supervisor.identity().await?.unwrap_or(new);
         let context = if self.must_announce_cluster(view) {
             Announcement::HasSeenCluster.encode(&[])
-        } else if self.restores_unforced() {
+        } else if self.begins_alone_unforced() {
             Announcement::BeginsAlone.encode(&[])
         } else {
             (naming.write)(name)
@@ -272,7 +272,7 @@ impl Discovery<'_> {
         let responder =
             begun.map_err(|source| StartError::Listen { address: self.listen.to_owned(), source })?;
         // Members that are all set to restore choose one by its address instead.
-        if view.own == LocalState::Backup && !self.restores() {
+        if view.own == LocalState::Backup && !self.is_set_to_restore() {
             responder.announce_backup();
         }
         Ok(responder)

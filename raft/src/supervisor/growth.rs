@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::{PAUSE, Supervisor, at, lock};
 use crate::address::overlap;
-use crate::clock;
+use crate::clock::{self, Monotonic};
 use crate::core::{Configuration, NodeId};
 use crate::datadir::remove::{self, Replacement};
 use crate::datadir::{self, RESTORED_ALONE};
@@ -99,6 +99,12 @@ fn has_live_joiner<R: Send + 'static>(raft: &RaftHandle<R>, configuration: &Conf
         .any(|peer| configuration.joining.contains(&peer.id) && peer.reach == Reach::Reached)
 }
 
+/// The list that was read last, and since when it has been the same.
+struct LastList {
+    list: List,
+    since: Monotonic,
+}
+
 impl Supervisor {
     /// Sets the target of the member that is about to start with this step.
     pub(super) async fn set_voter_target(&self, step: &Step, view: &View) -> Result<(), StartError> {
@@ -133,12 +139,34 @@ impl Supervisor {
         .await
     }
 
+    /// Reads the list, and returns how many voters it asks for. A file may be read while it is written, so a list counts only if it
+    /// names this member, and was read twice. One that would end the pause of writes must last for [`LONE_LIST_PATIENCE`].
+    async fn voters_by_settled_list(
+        &self,
+        last: &mut LastList,
+        configuration: &Configuration,
+    ) -> Option<usize> {
+        let list = self.list().await.ok()?;
+        if !list.contains_key(&self.name) {
+            return None;
+        }
+        if last.list != list {
+            *last = LastList { list, since: self.clock.now() };
+            return None;
+        }
+        let ends_pause = list.len() == 1 && self.voter_target.holds_writes(configuration);
+        let is_recent = self.clock.now().since(last.since) < LONE_LIST_PATIENCE;
+        if ends_pause && is_recent && !mutant!("cut-list-ends-hold") {
+            return None;
+        }
+        Some(wanted_voters(&list, configuration))
+    }
+
     /// Makes the target follow the list, and returns when it is reached.
     pub(super) async fn await_voters<R: Send + 'static>(&self, raft: &RaftHandle<R>) {
-        let mut last_list = None;
-        let mut list_changed = self.clock.now();
+        let mut last_list = LastList { list: List::new(), since: self.clock.now() };
         let mut has_warned = false;
-        let mut rounds = 0_u64;
+        let mut is_first_round = true;
         let mut last_growth = self.clock.now();
         loop {
             let membership = raft.membership().borrow().clone();
@@ -146,24 +174,15 @@ impl Supervisor {
             // A new member first gets the old configurations of its cluster, which say nothing about today's voters.
             let votes = membership.configuration.voters.contains(&raft.id());
             let mut wanted = REDUNDANT_VOTERS;
-            // A file may be read while it is written, so a list counts when it was read twice, and names this member.
             if voters < wanted
-                && let Ok(list) = self.list().await
-                && list.contains_key(&self.name)
+                && let Some(listed) = self.voters_by_settled_list(&mut last_list, &membership.configuration).await
             {
-                let ends_pause = list.len() == 1 && self.voter_target.holds_writes(&membership.configuration);
-                let is_settled = self.clock.now().since(list_changed) >= LONE_LIST_PATIENCE
-                    || mutant!("cut-list-ends-hold");
-                if last_list.as_ref() != Some(&list) {
-                    last_list = Some(list);
-                    list_changed = self.clock.now();
-                } else if is_settled || !ends_pause {
-                    wanted = wanted_voters(&list, &membership.configuration);
-                    self.voter_target.set(wanted);
-                }
+                wanted = listed;
+                self.voter_target.set(wanted);
             }
-            // The first round only reads the list.
-            if votes && voters < wanted && rounds > 0 && !std::mem::replace(&mut has_warned, true) {
+            // No list has settled in the first round.
+            if votes && voters < wanted && !is_first_round && !has_warned {
+                has_warned = true;
                 let holds = self.voter_target.holds_writes(&membership.configuration);
                 let hold = if holds { ", and takes no writes until two do" } else { "" };
                 tracing::warn!(
@@ -171,7 +190,7 @@ impl Supervisor {
                      them off the list if they are gone for good. The list must be readable, and name this member"
                 );
             }
-            rounds += 1;
+            is_first_round = false;
             if votes && membership.committed && voters >= wanted {
                 let has_paused = lock(&self.voter_target.0).pauses_writes;
                 if has_paused && let Err(error) = self.record_pause(false).await {

@@ -44,8 +44,14 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    if let Some(is_alone) = check_founders(&intent, disk, options, environment, &recoverer).await? {
-        bootstrap = decide::after_lone_start(bootstrap, is_alone);
+    match check_founders(&intent, disk, options, environment, &recoverer).await? {
+        LoneVerdict::NotOrdered => {}
+        LoneVerdict::Alone => {
+            options.join = false;
+            options.members.retain(|id, _| *id == options.core.id);
+            bootstrap = decide::after_lone_start(bootstrap, true);
+        }
+        LoneVerdict::Refused => bootstrap = decide::after_lone_start(bootstrap, false),
     }
     let is_recovered = follow_request(&intent, options, found, &recoverer, program).await?;
     // Its thread is not needed while a member waits to be added.
@@ -137,53 +143,57 @@ async fn judge_flags(
     Ok(policy)
 }
 
-/// Probes the other members if a restore or a flag makes the founders fewer than the listed members. Returns what [`begins_alone`] does,
-/// and changes `options` to match.
+/// What has become of an order to begin a cluster alone from a restored backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LoneVerdict {
+    /// There is no such order, or no such backup.
+    NotOrdered,
+    Alone,
+    /// Another member has the same order, or a cluster works.
+    Refused,
+}
+
+/// A restore or a flag can make the founders fewer than the listed members. The others may still have the old cluster, so this probes them.
 async fn check_founders(
     intent: &Intent,
     disk: DiskState,
-    options: &mut NodeOptions,
+    options: &NodeOptions,
     environment: &Environment,
     recoverer: &Recoverer,
-) -> Result<Option<bool>, PrepareError> {
+) -> Result<LoneVerdict, PrepareError> {
     let is_forced = intent.recover == Some(RecoveryRequest::Forced);
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
-    let mut is_alone = None;
-    if order.is_some() {
-        is_alone = begins_alone(disk, options, environment, recoverer).await?;
-    }
-    let is_forced_alone = is_forced && is_alone == Some(true);
+    let verdict = match order {
+        Some(_) => judge_lone_order(disk, options, environment, recoverer).await?,
+        None => LoneVerdict::NotOrdered,
+    };
+    let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
     if let Some(peer) =
         left_out.into_iter().find(|peer| intent.left_out.forbids_bootstrap(peer, is_forced_alone))
     {
         return Err(PrepareError::ClusterExists { address: peer.address });
     }
-    if let Some((order, is_alone)) = order.zip(is_alone) {
-        match order {
-            _ if is_alone => {
-                options.join = false;
-                options.members.retain(|id, _| *id == options.core.id);
-            }
-            LoneOrder::OnlyFounder => return Err(PrepareError::NotAlone),
-            LoneOrder::Forced => tracing::warn!(
-                "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
-            ),
+    if verdict == LoneVerdict::Refused {
+        if order == Some(LoneOrder::OnlyFounder) {
+            return Err(PrepareError::NotAlone);
         }
+        tracing::warn!(
+            "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+        );
     }
-    Ok(is_alone)
+    Ok(verdict)
 }
 
-/// Whether a member with a restored backup may begin alone, as it is told to. `None` if it has no such backup.
-async fn begins_alone(
+async fn judge_lone_order(
     disk: DiskState,
     options: &NodeOptions,
     environment: &Environment,
     recoverer: &Recoverer,
-) -> Result<Option<bool>, PrepareError> {
+) -> Result<LoneVerdict, PrepareError> {
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
-        LoneStart::Needless => return Ok(None),
+        LoneStart::Needless => return Ok(LoneVerdict::NotOrdered),
         LoneStart::NoData => {
             if disk.stage == Stage::Blank {
                 // It may have data, and only lack its identity.
@@ -199,5 +209,5 @@ async fn begins_alone(
         LoneStart::Decided { is_alone } => is_alone,
         LoneStart::AfterPreflight => recoverer.may_begin_alone().await?,
     };
-    Ok(Some(is_alone))
+    Ok(if is_alone { LoneVerdict::Alone } else { LoneVerdict::Refused })
 }

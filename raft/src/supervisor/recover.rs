@@ -402,7 +402,7 @@ fn inspect(dir: &dyn MemberDir) -> Result<Inspection, PrepareError> {
     Ok(Inspection {
         state: DiskState { stage, has_backup },
         is_recovered,
-        has_quarantine: datadir::has_quarantine(&**disk, path).unwrap_or(false),
+        has_quarantine: datadir::has_quarantine(&**disk, path).map_err(at(path))?,
         member: identity.filter(|identity| identity.log_created),
         marker: RecoveryMarker::load(&**disk, path).map_err(at(&path.join(datadir::FORCED)))?,
     })

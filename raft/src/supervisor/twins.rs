@@ -1,6 +1,7 @@
 //! Looks for [twins](super::decide::Twin): at the addresses that this member knows, and wherever the other members would dial it.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -9,8 +10,10 @@ use super::decide::{Conflict, Step, Twin, TwinVerdict, start_beside, twin_in_the
 use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
 use super::{Supervisor, at};
+use crate::disk::DirLock;
 use crate::identity::Identity;
-use crate::node::RaftHandle;
+use crate::node::start::{LOCK_PAUSE, LOCK_TIMEOUT};
+use crate::node::{RaftHandle, StartError};
 use crate::transport::PeerState;
 use crate::transport::handshake::Location;
 use crate::{address, clock, mutant};
@@ -33,8 +36,8 @@ impl Supervisor {
         if self.find_twins(&identity, &listed, RESTART_TIMEOUT).await.is_empty() {
             return Ok(());
         }
-        // The other process may run in this very directory. Then it still has the lock, or it is gone at the second search.
-        self.on_disk(|disk, dir| disk.lock_dir(dir).map(drop).map_err(at(dir))).await?;
+        // The other process may run in this very directory. While this one has the lock, it does not, so search again.
+        let _lock = self.lock_when_free().await?;
         let twins = self.find_twins(&identity, &listed, SEARCH_TIMEOUT).await;
         match start_beside(&twins, cluster) {
             TwinVerdict::Start => Ok(()),
@@ -42,6 +45,25 @@ impl Supervisor {
                 Err(HealingError::Twin { path: self.dir.location().to_owned(), address })
             }
             TwinVerdict::Halt(conflict) => self.change_files(&Step::Stop(conflict)).await,
+        }
+    }
+
+    /// Waits for the lock as long as the start of a node does, because the previous node may be shutting down.
+    async fn lock_when_free(&self) -> Result<DirLock, StartError> {
+        let deadline = self.clock.now() + LOCK_TIMEOUT;
+        loop {
+            let attempt = self.on_disk(|disk, dir| {
+                disk.lock_dir(dir).map_err(|error| match error.kind() {
+                    ErrorKind::WouldBlock => StartError::Locked { path: dir.to_owned() },
+                    _ => at(dir)(error),
+                })
+            });
+            match attempt.await {
+                Err(StartError::Locked { .. }) if self.clock.now() < deadline => {
+                    clock::sleep(&*self.clock, LOCK_PAUSE).await;
+                }
+                outcome => return outcome,
+            }
         }
     }
 

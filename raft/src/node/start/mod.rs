@@ -53,8 +53,8 @@ use lock::DataLock;
 use open::{Claimed, Opened, forget_identity, make_core, newest_configuration, open_identity, open_storage};
 
 /// How long a start waits if the data directory is locked, and the pause between two attempts.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// The results of the first steps of a start, for the later ones.
 struct Begun {

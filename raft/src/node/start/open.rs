@@ -111,12 +111,12 @@ pub(super) fn open_identity(
 ///
 /// - This node creates the record. It has none, so none exists.
 /// - The identity is that of another founder. A list that changes during an interrupted bootstrap looks the same, and the node is then
-///   refused like a wiped one. That loses no data.
+///   refused like a wiped one. So does a learner that was added under such an id, and has no record yet. Neither loses data.
 ///
 /// Any other node keeps its incarnation, because the others may have recorded it just before a crash.
 fn must_redraw_incarnation(found: &Identity, options: &NodeOptions) -> bool {
-    let was_founder = options.members.contains_key(&found.member);
-    if options.join || !was_founder || crate::mutant!("image-keeps-incarnation") {
+    let has_id_of_a_founder = options.members.contains_key(&found.member);
+    if options.join || !has_id_of_a_founder || crate::mutant!("image-keeps-incarnation") {
         return false;
     }
     let creates_record = options.members.keys().next() == Some(&options.core.id);

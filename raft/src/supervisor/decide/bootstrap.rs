@@ -37,7 +37,7 @@ impl LifeCycle {
 
     /// Joining would drop the backup, so that is left to the operator, unless the cluster has that backup.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
-        self.has_met_claim |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
+        self.is_opposed |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
         self.remember_clusters(view);
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;
@@ -102,7 +102,8 @@ impl LifeCycle {
         self.options.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
     }
 
-    /// Several members may be told to restore, and would become as many clusters. Only the one at the lowest address does.
+    /// Several members may be told to restore, and would become as many clusters. Only the one at the lowest address does. Each
+    /// answers probes as a claimant (`is_recovering`).
     fn does_another_restore(&self, view: &View) -> bool {
         let own = view.list.get(&self.options.name);
         view.sights.iter().any(|peer| peer.is_recovering && Some(&peer.address) < own)
@@ -118,9 +119,9 @@ impl LifeCycle {
     /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.
     fn bootstraps_alone(&self, view: &View) -> bool {
         match self.options.founding {
-            Bootstrap::Alone => !self.has_met_claim || mutant!("restored-all-alone"),
+            Bootstrap::Alone => !self.is_opposed || mutant!("restored-all-alone"),
             Bootstrap::AloneIfUnopposed => {
-                !self.has_met_claim && !self.has_seen_cluster && !has_peer_seen_cluster(view)
+                !self.is_opposed && !self.has_seen_cluster && !has_peer_seen_cluster(view)
             }
             Bootstrap::Restore => true,
             Bootstrap::WithAll | Bootstrap::Never => false,

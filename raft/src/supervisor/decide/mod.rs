@@ -23,8 +23,9 @@
 //!
 //! - **A wiped disk cannot take its old id.** Each data directory draws a random *incarnation*, and the configuration has that of each
 //!   member. The others refuse the id with any other incarnation, and the node's start then fails. With fixed ids, this is the only check.
-//! - **A recovered cluster's id shows its ancestry.** If B and C are both recovered from A, both `supersedes` A, and chance makes one of them
-//!   supersede the other. `fences` leaves that chance out: B and C fence A and its ancestors, but not each other. To *replace* a cluster means to fence it.
+//! - **A recovered cluster's id shows its ancestry.** It `supersedes` the clusters from which it comes. That function compares only
+//!   ids, so it also orders two recoveries of one cluster, arbitrarily. `fences` uses the recorded parent, so such siblings never fence
+//!   each other. To *replace* a cluster means to fence it.
 //! - **A cluster refuses the connections of one that it fences**, with the answer *removed*. So a member from before a recovery stops as
 //!   soon as it reaches a recovered one, also without self-healing and without a probe. `with_data` then decides about its files.
 //!
@@ -39,8 +40,10 @@
 //! | [`Conflict`] | split brain |
 //! | [`Step::Stop`], [`Step::Stay`], `hold` | halt, stay halted, [halt marker](crate::datadir::HaltMarker) |
 //! | `sights`, `outline` | probed peers, log fingerprints |
+//! | [`ProbedPeer::is_recovering`] | a *claimant*: it is about to begin a cluster alone, from its log or from a backup |
 //!
-//! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rules exhaustively.
+//! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rounds of [`LifeCycle`]
+//! exhaustively. The rules that are judged once have their tests beside them, and the simulated operator runs all of them.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
@@ -90,10 +93,12 @@ pub struct LifeCycle {
     /// The rounds in a row with that list, and without another member that is about to recover.
     rounds_waited: u32,
     has_seen_cluster: bool,
-    /// Whether another member was about to recover or to bootstrap alone, in any round. With a backup, one with a leader counts too.
-    has_met_claim: bool,
+    /// Before a recovery: whether another member was about to recover too, in any round.
+    has_met_claimant: bool,
+    /// With a backup: whether another member had a leader or was about to begin a cluster alone, in any round.
+    is_opposed: bool,
     /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
-    met: BTreeSet<NodeId>,
+    met_members: BTreeSet<NodeId>,
     /// The same for the clusters from which this member's was recovered.
     met_ancestors: BTreeSet<NodeId>,
 }
@@ -107,8 +112,9 @@ impl LifeCycle {
             list: List::new(),
             rounds_waited: 0,
             has_seen_cluster: false,
-            has_met_claim: false,
-            met: BTreeSet::new(),
+            has_met_claimant: false,
+            is_opposed: false,
+            met_members: BTreeSet::new(),
             met_ancestors: BTreeSet::new(),
         }
     }

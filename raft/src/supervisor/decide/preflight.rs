@@ -18,9 +18,9 @@ impl LifeCycle {
         let members: Vec<&ProbedPeer> = view.sights.iter().filter(is_other_member).collect();
         let mut claimants = members.clone();
         claimants.retain(|peer| peer.is_recovering && !mutant!("recover-deaf"));
-        self.has_met_claim |= !claimants.is_empty();
-        self.met.retain(|_| !mutant!("recover-forgets"));
-        self.met.extend(members.iter().map(|peer| peer.id));
+        self.has_met_claimant |= !claimants.is_empty();
+        self.met_members.retain(|_| !mutant!("recover-forgets"));
+        self.met_members.extend(members.iter().map(|peer| peer.id));
         self.met_ancestors.extend(ancestors(own, view).map(|peer| peer.id));
 
         if let Some(objection) = already_recovered(own, view) {
@@ -55,15 +55,15 @@ impl LifeCycle {
 
     /// The survivors and those that have answered can elect a leader, so no recovery is needed.
     fn living_majority(&self, own: &RecoveryClaim) -> Option<Objection> {
-        let living = &self.met | &own.survivors;
+        let living = &self.met_members | &own.survivors;
         let has_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty() || voters.intersection(&living).count() > voters.len() / 2
         };
         // An old volume does not know the ids of today's voters. So unknown members count too.
-        let may_vote = self.met.difference(&own.learners).count();
+        let may_vote = self.met_members.difference(&own.learners).count();
         let voters = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0);
         let is_outnumbered = may_vote > voters / 2 && !mutant!("recover-counts-ids");
-        let is_needless = !self.met.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
+        let is_needless = !self.met_members.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
         is_needless.then_some(Objection::Majority { members: living })
     }
 
@@ -87,10 +87,10 @@ impl LifeCycle {
     /// A forced claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because
     /// the majority needs them. So this one keeps answering until the others have had time to meet it.
     fn refuse_or_linger(&self, objection: Objection) -> Step {
-        if self.has_met_claim && !self.is_quiet() {
+        if self.has_met_claimant && !self.is_quiet() {
             return Step::Listen;
         }
-        Step::Refuse { objection, is_shared: self.has_met_claim }
+        Step::Refuse { objection, is_shared: self.has_met_claimant }
     }
 }
 

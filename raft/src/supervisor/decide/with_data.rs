@@ -137,8 +137,9 @@ fn writes_that_a_recovery_lacks(own: &MemberState, successors: &[&ProbedPeer]) -
     Some(Conflict::of(cause, newest.cluster?, successors))
 }
 
-/// A member that has halted is restarted again and again, and the other side may just be silent then. So the halt ends only when
-/// each node of that side answers that it is empty, or has joined this member's cluster.
+/// A member that has halted is restarted again and again, and the other side may just be silent then. So it serves again only when
+/// each node of that side answers that it is empty, or has joined this member's cluster. The halt also ends, by a quarantine, once
+/// a cluster has all of this member's writes.
 ///
 /// Without self-healing, only the operator ends it. Such a node may just have the wrong volume, or none.
 fn remaining_opponents<'a>(own: &'a MemberState, view: &View, options: &StartOptions) -> Vec<&'a String> {
