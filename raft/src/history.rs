@@ -263,6 +263,10 @@ impl History {
         Self(Arc::new(Mutex::new(State { marks, head, ..State::default() })))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().marks.is_empty()
+    }
+
     /// Replaces the file and its copy. A crash may keep the old ones.
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let marks = self.lock().outline();

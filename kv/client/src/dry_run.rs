@@ -125,7 +125,7 @@ pub enum Danger {
     },
     /// The new voters would have no quorum, so the cluster would stop in the middle of the change.
     NoQuorumAfter {
-        /// The new voters that do not answer, or cannot store writes.
+        /// The new voters that do not answer, cannot store writes, or repair their values.
         silent: BTreeSet<NodeId>,
     },
     /// The change would leave no voters.
@@ -142,7 +142,7 @@ impl fmt::Display for Danger {
             ),
             Self::NoQuorumAfter { silent } => write!(
                 f,
-                "the cluster would stop, because too few of its new voters answer, reach each other and can store writes: \
+                "the cluster would stop, because too few of its new voters answer, reach each other, can store writes and have intact values: \
                  repair or bring back {} first; `raftkv status` says what is wrong",
                 list(silent)
             ),

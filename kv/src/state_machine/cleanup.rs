@@ -7,7 +7,7 @@
 //!    one. So the files shrink, and no store is rewritten in place. A copy also moves large values that were written before
 //!    cluster version 3 into value files.
 //!
-//! When disk space is scarce, [fewer dead bytes](Room::early_divisor) are enough for steps 2 and 3.
+//! When disk space is scarce, [fewer dead bytes](CleanupBudget::early_divisor) are enough for steps 2 and 3.
 //!
 //! Between these, the index is [saved](super::index_upkeep). The blocks that the start has skipped are verified last.
 //!
@@ -29,7 +29,7 @@ use raft::state_machine::{Cleanup, StateMachineError};
 use super::index_upkeep::IndexUpkeep;
 use super::meta::Meta;
 use super::open::begin_store;
-use super::space::{Room, SpaceCounts};
+use super::space::{CleanupBudget, SpaceCounts};
 use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
@@ -285,14 +285,14 @@ impl StoreCleanup {
     }
 
     /// Updates the cleanup reserve. A copy is what it is for, so it shrinks by what the copy has written.
-    fn room(&self, progress: &Progress, files: &FileList, spare_bytes: u64) -> Room {
+    fn room(&self, progress: &Progress, files: &FileList, spare_bytes: u64) -> CleanupBudget {
         let copied_bytes = progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes());
         let largest_file_bytes = files.largest_bytes();
         let mut counts = self.shared.space();
         counts.largest_file_bytes = largest_file_bytes;
         counts.value_files = files.len() as u64;
         counts.set_copied(copied_bytes);
-        Room {
+        CleanupBudget {
             spare_bytes,
             unreserved_bytes: spare_bytes.saturating_sub(counts.needs().cleanup_bytes),
             is_low: self.is_space_low.load(Ordering::Relaxed),
@@ -305,7 +305,7 @@ impl StoreCleanup {
         progress: &mut Progress,
         versions: &Versions,
         version: ClusterVersion,
-        room: Room,
+        room: CleanupBudget,
     ) -> Result<Option<u64>, StoreError> {
         if progress.copy_pause_steps > 0 {
             progress.copy_pause_steps -= 1;

@@ -182,7 +182,7 @@ impl SpaceCounts {
 
 /// The disk space for a step of the cleanup.
 #[derive(Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct CleanupBudget {
     /// By how much the files may grow.
     pub(super) spare_bytes: u64,
     /// The part of that which is not in the cleanup reserve.
@@ -191,7 +191,7 @@ pub(super) struct Room {
     pub(super) is_low: bool,
 }
 
-impl Room {
+impl CleanupBudget {
     /// Returns `n` if a lack of space justifies rewriting a store or a value file as soon as 1/`n` of it is dead.
     /// `dead_bytes` is what all such rewrites would free.
     pub(super) fn early_divisor(self, dead_bytes: u64) -> Option<u64> {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::internal::job_step;
 
-use super::space::Room;
+use super::space::CleanupBudget;
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
 use crate::store::blocks::Blocks;
@@ -96,7 +96,7 @@ impl ValueCleanup {
         &mut self,
         versions: &Versions,
         floor: Revision,
-        (step_bytes, room): (usize, Room),
+        (step_bytes, room): (usize, CleanupBudget),
         version: ClusterVersion,
     ) -> Result<Option<u64>, StoreError> {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
@@ -139,7 +139,7 @@ impl ValueCleanup {
         &self,
         blocks: &Blocks,
         files: &FileList,
-        room: Room,
+        room: CleanupBudget,
         version: ClusterVersion,
     ) -> Option<Rewrite> {
         if self.marking.is_some() {

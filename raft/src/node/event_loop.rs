@@ -469,7 +469,7 @@ impl<S: StateMachine> EventLoop<S> {
             wal_segments: self.storage.wal().segments as u64,
             snapshot: snapshot.map(|file| (file.meta.last, file.bytes)),
             checkpoint: self.storage.checkpoint(),
-            free_bytes: self.storage.free_bytes(),
+            free_bytes: self.storage.unreserved_bytes(),
             snapshot_delay: self.peers.snapshot_delay(),
             proposals_waiting: (self.pending.proposals.len() + self.window.waiting()) as u64,
             agreed: self.divergence.agreed(self.options.core.id, self.raft.configuration()),

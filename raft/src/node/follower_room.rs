@@ -4,8 +4,8 @@
 //! could append so much until then that no delete fits on the followers. So each follower reports its *room*: how many bytes of entries
 //! it can take after its durable log. The leader admits writes only while a quorum has room left.
 //!
-//! A short command can write far more than its own bytes, by writing stored values again. Only the leader knows the size of such
-//! a *rewrite* in advance. It takes that from each follower's room, until the follower has measured the entry.
+//! A put with `ignore_value` is short, but stores the old value again. Here that is a *rewrite*, not to be confused with the cleanup of
+//! a value file. Only the leader knows its size in advance. It takes that from each follower's room, until the follower has measured the entry.
 //!
 //! Sizes are in bytes of entries, unless their names say `disk`.
 

@@ -254,7 +254,9 @@ impl Discovery<'_> {
     /// Whether this member has restored a backup, but has seen a cluster that may have later writes. Then it bootstraps none, and no other
     /// member must do so either.
     fn must_announce_cluster(&self, view: &View) -> bool {
-        view.own == LocalState::Backup && self.is_set_to_restore() && self.supervisor.life_cycle().has_seen_cluster()
+        view.own == LocalState::Backup
+            && self.is_set_to_restore()
+            && self.supervisor.life_cycle().has_seen_cluster()
     }
 
     async fn responder(&self, view: &View) -> Result<ProbeResponder, StartError> {

@@ -175,7 +175,8 @@ impl Supervisor {
             let votes = membership.configuration.voters.contains(&raft.id());
             let mut wanted = REDUNDANT_VOTERS;
             if voters < wanted
-                && let Some(listed) = self.voters_by_settled_list(&mut last_list, &membership.configuration).await
+                && let Some(listed) =
+                    self.voters_by_settled_list(&mut last_list, &membership.configuration).await
             {
                 wanted = listed;
                 self.voter_target.set(wanted);

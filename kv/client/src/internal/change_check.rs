@@ -4,8 +4,8 @@
 //! show who answers, because a member that has just crashed still counts for an election timeout. So the check commits an empty entry,
 //! and counts the members that replicate it.
 //!
-//! On full disks, a change must only keep what still works. One look does not show that, because a voter may be silent for a moment. So the
-//! check requires the most that has worked at any look, and ends early only if all writes would work after the change.
+//! On full disks, a change must only keep what still works. One poll does not show that, because a voter may be silent for a moment. So the
+//! check requires the most that has worked at any poll, and ends early only if all writes would work after the change.
 //!
 //! A learner that has received the log does not know yet how much space that leaves. So if the new majority needs it, it counts only
 //! once it has reported that it has measured its disk. A caller without the members' reports cannot see that.
@@ -22,7 +22,7 @@ use crate::client::{Client, ClientError, ClientReason};
 use crate::dry_run::{Danger, DryRun};
 use crate::wire::{NodeReport, ServerReason};
 
-/// How long members may take to replicate the entry, and the pause between two looks.
+/// How long members may take to replicate the entry, and the pause between two polls.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -55,9 +55,9 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
     }
     let deadline = clock.now() + WAIT_MAX;
     let mut confirmed_before = BTreeSet::new();
-    let mut is_first_look = true;
+    let mut is_first_poll = true;
     let mut first_commit = None;
-    let mut best = Writes::None;
+    let mut most_writes_seen = Writes::None;
     loop {
         let (leader, reports) = observe().await?;
         let barrier = *first_commit.get_or_insert(leader.commit);
@@ -69,7 +69,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         let mut health = ClusterHealth::of(Some(&leader), reports.unwrap_or_else(|| blank_reports(&leader)));
         health.members.extend(added.iter().map(|id| (*id, Health::default())));
         for id in &promoted {
-            // A report may be older than the leader's status. It counts if the learner already had the log at the look before.
+            // A report may be older than the leader's status. It counts if the learner already had the log at the poll before.
             let is_measured =
                 confirmed_before.contains(id) && health.members.get(id).is_some_and(Health::knows_its_space);
             if !is_measured {
@@ -77,21 +77,23 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
             }
         }
         let possible = health.possible_writes(configuration);
-        best = best.max(possible);
-        // One look can take until the deadline, but a learner's report counts only at the second.
-        let is_last_look = clock.now() >= deadline && !is_first_look;
-        let required = match is_last_look {
-            _ if raft::mutant!("remove-during-silence") => possible,
-            true => best,
-            // A later look may still show that all writes work.
-            false => Writes::All,
+        most_writes_seen = most_writes_seen.max(possible);
+        // One poll can take until the deadline, but a learner's report counts only at the second.
+        let is_last_poll = clock.now() >= deadline && !is_first_poll;
+        let required = if raft::mutant!("remove-during-silence") {
+            possible
+        } else if is_last_poll {
+            most_writes_seen
+        } else {
+            // A later poll may still show that all writes work.
+            Writes::All
         };
         let danger = health.danger(configuration, changes, &confirmed, required);
-        if danger.is_none() || is_last_look {
+        if danger.is_none() || is_last_poll {
             return Ok(danger);
         }
         confirmed_before = confirmed;
-        is_first_look = false;
+        is_first_poll = false;
         clock::sleep(clock, PAUSE).await;
     }
 }

@@ -171,6 +171,14 @@ impl ClusterHealth {
         }
     }
 
+    /// Whether a change takes away the last voter whose values are intact. The others may be fetching theirs from it.
+    fn loses_intact_values(&self, dry_run: &DryRun) -> bool {
+        let is_intact = |id| self.members.get(id).is_some_and(|health| !health.has(Obstacle::ValuesDamaged));
+        dry_run.before.voters.iter().any(is_intact)
+            && !dry_run.after.voters.iter().any(is_intact)
+            && !raft::mutant!("remove-last-intact")
+    }
+
     /// Why a membership change should not be made now, if it must keep the `required` writes working. Only the members in `confirmed`
     /// count for the new majority.
     pub(super) fn danger(
@@ -184,8 +192,12 @@ impl ClusterHealth {
         if let Some(danger) = dry_run.danger() {
             return Some(danger);
         }
+        if self.loses_intact_values(&dry_run) {
+            return Some(Danger::NoQuorumAfter { silent: dry_run.after.voters });
+        }
         let mut after = match required {
-            Writes::All => self.storing(&dry_run.after),
+            // A voter that has yet to measure its backlog may turn out to be full.
+            Writes::All => self.restrict(&self.storing(&dry_run.after), |it| !it.has(Obstacle::Unmeasured)),
             Writes::Deletes => self.deleting(&dry_run.after),
             // The change makes nothing worse, and members with full disks must be replaceable.
             Writes::None => return None,
@@ -353,6 +365,18 @@ mod tests {
         assert_eq!(danger(&[3], 2), Some(Danger::NoQuorumAfter { silent: [NodeId(3)].into() }));
         assert_eq!(danger(&[3], 3), None);
         assert_eq!(danger(&[1, 2, 3], 3), None);
+    }
+
+    #[test]
+    fn a_removal_waits_for_the_repair_of_values_and_for_a_measurement() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let refused = |obstacle, members: &[u64]| {
+            let health = with_obstacle(obstacle, members);
+            [2, 3].map(|id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some())
+        };
+        assert_eq!(refused(Obstacle::ValuesDamaged, &[1, 2]), [false, true]);
+        assert_eq!(refused(Obstacle::ValuesDamaged, &[1, 2, 3]), [false, false]);
+        assert_eq!(refused(Obstacle::Unmeasured, &[2]), [false, true]);
     }
 
     #[test]

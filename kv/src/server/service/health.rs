@@ -135,16 +135,20 @@ fn mark_disconnected(
             broken_links.entry(*other).or_default().insert(*member);
         }
     }
-    // Once one end of a link is marked, the other need not be. Learners come first, because marking them costs no spare. Then
-    // the member with the most broken links is the likely cause, and a follower is likelier than a leader that still leads.
+    // Once one end of a link is marked, the other need not be. Learners and unhealthy voters come first, because marking them costs no
+    // spare. Then the member with the most broken links is the likely cause, and a follower is likelier than a leader that still leads.
     let is_voter = |member: &NodeId| reports.get(member).is_none_or(|health| !health.has(Obstacle::NotVoter));
+    let is_healthy =
+        |member: &NodeId| reports.get(member).is_some_and(|health| health.why_unhealthy().is_none());
     let mut broken_links = Vec::from_iter(&broken_links);
-    broken_links
-        .sort_by_key(|(member, others)| (is_voter(member), Reverse(others.len()), Some(**member) == leader));
+    broken_links.sort_by_key(|(member, others)| {
+        (is_voter(member), is_healthy(member), Reverse(others.len()), Some(**member) == leader)
+    });
     for (member, others) in broken_links {
-        let counts =
-            |other: &NodeId| reports.get(other).is_some_and(|health| health.why_unhealthy().is_none());
-        let is_disconnected = others.iter().any(counts) && !raft::mutant!("disconnected-voter-is-spare");
+        // An unhealthy voter counts too: on full disks, it must still elect a leader.
+        let is_unmarked =
+            |other: &NodeId| reports.get(other).is_some_and(|health| !health.has(Obstacle::Disconnected));
+        let is_disconnected = others.iter().any(is_unmarked) && !raft::mutant!("disconnected-voter-is-spare");
         if let Some(health) = reports.get_mut(member) {
             health.add_if(is_disconnected, Obstacle::Disconnected);
         }
@@ -308,6 +312,18 @@ mod tests {
         assert_eq!(marked(3, &[(1, 3)]), [3], "member 1 leads");
         assert_eq!(marked(5, &[(2, 5), (3, 5), (4, 5)]), [5]);
         assert!(marked(2, &[(1, 3), (2, 3)]).is_empty());
+    }
+
+    #[test]
+    fn a_broken_link_of_a_full_voter_is_marked_but_costs_no_other_spare() {
+        let marked = |full: &[u64]| {
+            let mut reports: Reports = (1..=3).map(|id| (NodeId(id), Health::default())).collect();
+            reports.extend(full.iter().map(|id| (NodeId(*id), Obstacle::ShortOfSpace.into())));
+            mark_disconnected(&mut reports, &[(NodeId(2), vec![NodeId(3)])].into(), Some(NodeId(1)));
+            [2, 3].map(|id| reports[&NodeId(id)].has(Obstacle::Disconnected))
+        };
+        assert_eq!(marked(&[3]), [false, true]);
+        assert_eq!(marked(&[1, 2, 3]), [true, false]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::error::StartError;
 use super::lock::DataLock;
-use super::owner::{is_of_another_cluster, is_unrelated};
+use super::owner::{is_foreign_store, is_of_another_cluster, is_unrelated};
 use super::regain::Remains;
 use super::{formats, origin, outdated, replay};
 use crate::clock::Monotonic;
@@ -166,7 +166,8 @@ pub(super) fn open_storage<S: StateMachine>(
             })
     };
     formats::finish_upgrade(disk, &options.data_dir)?;
-    let witnessed = outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)?;
+    let witnessed = outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)
+        .map_err(|error| blame_foreign_store(disk, &options.data_dir, &applied, error))?;
     let open_log = |stored, may_lose: bool| {
         let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
         Wal::open_witnessed(
@@ -218,6 +219,12 @@ fn complete_history<S: StateMachine>(opened: &Opened<S>) {
     let log = &opened.recovered;
     let last = opened.wal.stats().last.index;
     let mut reader = opened.wal.reader();
+    if opened.history.is_empty() && log.start.index > Index::ZERO {
+        tracing::warn!(
+            "this member has no intact file `history`, so it can compare its history with those of the others only after entry {}",
+            log.start.index
+        );
+    }
     opened.history.complete_from_log(
         applied,
         log.start.index,
@@ -301,6 +308,14 @@ fn refuse_unrelated_store(
         return Err(foreign_store(dir));
     }
     Ok(())
+}
+
+/// The store of another cluster can be ahead of the log, which then looks like an older copy.
+fn blame_foreign_store(disk: &SharedDisk, dir: &Path, store: &Applied, error: StartError) -> StartError {
+    match &store.configuration {
+        Some(configuration) if is_foreign_store(disk, dir, configuration, store.last) => foreign_store(dir),
+        _ => error,
+    }
 }
 
 fn foreign_store(dir: &Path) -> StartError {

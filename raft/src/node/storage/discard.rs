@@ -8,11 +8,11 @@
 //! It does that only if all of this holds:
 //!
 //! 1. It has lacked space for [`PATIENCE_TICKS`], in which it has completed no snapshot, and has received or loaded none.
-//! 2. A majority of the voters, without it, have just said that they hold an intact state with all entries that it had committed
-//!    a moment before it asked. While clients write, it has later ones too. Its log keeps those that the voters have not confirmed.
-//!    Each has lately read its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last copy.
-//!    That snapshot has what the member had committed shortly before its first question. Values of the seconds since were just written, and are not read.
-//! 3. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
+//! 2. A majority of the voters, without it, hold an intact state with all entries that it had committed half a second before it asked.
+//!    While clients write, it has later ones too, and its log keeps those.
+//! 3. Each of them has lately verified its snapshot, with all values. Otherwise unnoticed damage could leave this member with the last
+//!    copy. Values that were written since shortly before its first question are too new for that snapshot, and are not read.
+//! 4. A copy of their state would leave it enough space for writes. That copy must be clearly smaller than its own files, unless
 //!    it needs a snapshot anyway, which does not fit beside them.
 //!
 //! The store goes first, then the snapshot, then the log. In any other order, a crash could leave a store that fills the disk and that

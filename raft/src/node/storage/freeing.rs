@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::core::{Configuration, Entry, Index, NodeId, Space, Status};
+use crate::internal::SpaceNeeds;
 use crate::snapshot::store_bytes;
 use crate::state_machine::StateMachine;
 
@@ -17,7 +18,7 @@ use super::spare_space::Shortage;
 const REFUSAL_TICKS: u32 = 500;
 
 impl<S: StateMachine> Storage<S> {
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
+    pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.space.unreserved_bytes()
     }
 
@@ -32,7 +33,7 @@ impl<S: StateMachine> Storage<S> {
 
     /// The size of the write window, also while that is paused. Unlimited without a measurement.
     pub(crate) fn window_bytes(&self) -> u64 {
-        if self.free_bytes().is_some() { self.space.window_bytes() } else { u64::MAX }
+        if self.unreserved_bytes().is_some() { self.space.window_bytes() } else { u64::MAX }
     }
 
     pub(crate) fn set_quorum_space(&self, space: super::spare_space::QuorumSpace) {
@@ -83,30 +84,37 @@ impl<S: StateMachine> Storage<S> {
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>) -> Option<Space> {
         let needs = self.machine.space_needs();
         self.snapshots.set_link_bytes(needs.link_bytes);
-        // A load replaces what no checkpoint has begun to write, and must not wait for its space.
-        let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
-        let checkpoint_bytes = if is_replaced { 0 } else { needs.checkpoint_bytes };
-        let promised_bytes = self.unwritten_snapshot_bytes() + checkpoint_bytes;
-        let free_bytes = free_bytes.map(|free| free.saturating_sub(promised_bytes));
-        self.unpromised_bytes = free_bytes.or(self.unpromised_bytes);
+        let unpromised_bytes = free_bytes.map(|free| free.saturating_sub(self.promised_bytes(&needs)));
+        self.unpromised_bytes = unpromised_bytes.or(self.unpromised_bytes);
         let awaited_bytes = self.next_state.map_or(0, NextState::awaited_bytes);
-        let mut cleanup_bytes = needs.cleanup_bytes;
-        let keeps_reserve = cleanup_bytes > 0;
-        if keeps_reserve && !crate::mutant!("snapshot-growth-unreserved") {
-            // The next snapshot grows by the rows that are new in the log. Removing that log pays for the growth, but the log
-            // keeps some of its files. So the disk loses at most their size.
-            cleanup_bytes += self.snapshots.growth_bytes().min(self.limits.kept_log_bytes);
-        }
-        // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
-        let cleanup_bytes =
-            cleanup_bytes.saturating_sub(self.snapshots.taking_bytes()) + self.held_back_bytes();
-        let space =
-            self.space.measured(free_bytes.map(|free| free.saturating_sub(awaited_bytes)), cleanup_bytes)?;
+        let usable_bytes = unpromised_bytes.map(|free| free.saturating_sub(awaited_bytes));
+        let space = self.space.measured(usable_bytes, self.cleanup_reserve_bytes(&needs))?;
         // A member without room for the snapshot that it needs falls behind for good. If the leader counted it among those with
         // space, it would fill the disks of the members that the quorum really needs. After a discard, its measurement says that.
         let is_stuck =
             self.snapshot_lacks_space() && self.next_state.is_none() && !crate::mutant!("stuck-member-ample");
         Some(if is_stuck { space.max(Space::Low) } else { space })
+    }
+
+    /// What the running snapshot and the checkpoints have yet to write.
+    fn promised_bytes(&self, needs: &SpaceNeeds) -> u64 {
+        // A load replaces what no checkpoint has begun to write, and must not wait for its space.
+        let is_replaced = self.snapshots.is_loading() && !self.checkpoints.is_running();
+        let checkpoint_bytes = if is_replaced { 0 } else { needs.checkpoint_bytes };
+        self.unwritten_snapshot_bytes() + checkpoint_bytes
+    }
+
+    /// What writes must leave free, so that any keys can be deleted and their space freed.
+    fn cleanup_reserve_bytes(&self, needs: &SpaceNeeds) -> u64 {
+        let mut bytes = needs.cleanup_bytes;
+        let keeps_reserve = bytes > 0;
+        if keeps_reserve && !crate::mutant!("snapshot-growth-unreserved") {
+            // The next snapshot grows by the rows that are new in the log. Removing that log pays for the growth, but the log
+            // keeps some of its files. So the disk loses at most their size.
+            bytes += self.snapshots.growth_bytes().min(self.limits.kept_log_bytes);
+        }
+        // A snapshot borrows from the cleanup reserve. It gives that back when it replaces the old snapshot and the log.
+        bytes.saturating_sub(self.snapshots.taking_bytes()) + self.held_back_bytes()
     }
 
     /// The committed entries that wait for the state machine. They take about as much again once they are applied, so writes must leave
@@ -275,8 +283,10 @@ impl<S: StateMachine> Storage<S> {
         self.discard_timer.tick(commit, self.checkpoints.is_writing() || !self.checkpoints.is_idle())
     }
 
-    /// These members hold their states intact. This one is `id`. Returns an entry if they should verify snapshots that have it.
-    /// That is costly, so it waits until nothing else is missing.
+    /// Confirms the discard of this member, `id`, if the intact `states` of the other voters allow it.
+    ///
+    /// If all that is missing is that they verify their snapshots, returns the entry that those must have. Verifying is costly, so it
+    /// comes last.
     pub(crate) fn voters_answered(
         &mut self,
         id: NodeId,

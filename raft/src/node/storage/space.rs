@@ -1,6 +1,6 @@
 //! Measures the free disk space, reports it to the core, and keeps a reserve.
 //!
-//! A failed write stops the node (rule 2), so jobs ask for their space first, and wait for it. A node must also start on a full disk:
+//! Most failed writes stop the node, so each job asks for its space first, and waits for it. A node must also start on a full disk:
 //! it opens its log, which may need a new segment, writes a checkpoint and a snapshot, and then removes the log before
 //! them. So a file without content, the *ballast*, reserves part of the disk. A start that finds less free space than
 //! the low limit deletes the ballast. It is created again when there is enough space.

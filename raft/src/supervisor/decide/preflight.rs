@@ -63,7 +63,8 @@ impl LifeCycle {
         let may_vote = self.met_members.difference(&own.learners).count();
         let voters = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0);
         let is_outnumbered = may_vote > voters / 2 && !mutant!("recover-counts-ids");
-        let is_needless = !self.met_members.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
+        let is_needless =
+            !self.met_members.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
         is_needless.then_some(Objection::Majority { members: living })
     }
 

@@ -454,7 +454,7 @@ fn a_value_file_of_another_cluster_is_found_by_a_check_a_recovery_and_a_start() 
 #[test]
 fn the_store_of_another_cluster_is_found_by_a_check_and_a_start() {
     run(async {
-        // Neither cluster has an entry or a snapshot with a configuration. The own log is the longer one.
+        // Neither cluster has an entry or a snapshot with a configuration. The own log is the longer one, except beside `ahead`.
         let stopped = async |id: u64, seed: u64, puts: u64| {
             let dir = tempfile::tempdir().unwrap();
             let mut setup = setup(dir.path(), id, id);
@@ -470,6 +470,11 @@ fn the_store_of_another_cluster_is_found_by_a_check_and_a_start() {
             (setup, dir)
         };
         let (own, _own_dir) = stopped(1, 1, 5).await;
+        let (ahead, _ahead_dir) = stopped(2, 2, 9).await;
+        let refused = Node::start(NodeSetup { kv: ahead.kv, ..own.clone() }, environment(&net())).await;
+        let refused = refused.err().unwrap().to_string();
+        assert!(refused.contains("its store belongs to another cluster"), "{refused}");
+
         for other_id in [1, 2] {
             let (other, _other_dir) = stopped(other_id, 2, 1).await;
             let mixed = NodeSetup { kv: other.kv, ..own.clone() };
