@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv::client::Writer;
 use kv::command::KeyRange;
+use parking_lot::Mutex;
 use raft::disk::Disk;
 
 use super::HarshSteps;
@@ -34,6 +35,34 @@ const IDLE_SPARES: u64 = 4;
 
 /// The keys from here on belong to these steps.
 pub(super) const FIRST_OWN_KEY: u16 = 1_000;
+
+/// A log that has begun no segment for so long gives up its spare files.
+const UNUSED_SPARE_TICKS: u64 = 500;
+
+/// Follows the segments of a log, by their numbers.
+struct BusyLog {
+    /// The newest one when the log was last idle.
+    first: u64,
+    newest: u64,
+    newest_since_ns: u64,
+}
+
+impl BusyLog {
+    const fn new(newest: u64, now_ns: u64) -> Self {
+        Self { first: newest, newest, newest_since_ns: now_ns }
+    }
+
+    /// How many segments it has begun since it last began none for `idle_ns`.
+    const fn segments_without_pause(&mut self, newest: u64, now_ns: u64, idle_ns: u64) -> u64 {
+        if newest != self.newest {
+            self.newest = newest;
+            self.newest_since_ns = now_ns;
+        } else if now_ns - self.newest_since_ns > idle_ns {
+            self.first = newest;
+        }
+        newest.saturating_sub(self.first)
+    }
+}
 
 impl HarshSteps<'_> {
     pub(super) async fn space(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
@@ -105,10 +134,17 @@ impl HarshSteps<'_> {
     async fn space_comes_back(&self, members: &BTreeSet<u8>) -> Result<(), Failure> {
         let used_bytes = |node: &u8| self.cluster.machine(*node).disk().used_bytes();
         let before: BTreeMap<u8, u64> = members.iter().map(|node| (*node, used_bytes(node))).collect();
-        let segments: BTreeMap<u8, u64> =
-            members.iter().map(|node| (*node, self.newest_segment(*node))).collect();
-        let excess =
-            |node: &u8| self.excess(*node, self.newest_segment(*node).saturating_sub(segments[node]));
+        let now_ns = || self.context.time.now_ns();
+        let logs: BTreeMap<u8, _> = members
+            .iter()
+            .map(|node| (*node, Mutex::new(BusyLog::new(self.newest_segment(*node), now_ns()))))
+            .collect();
+        let idle_ns = UNUSED_SPARE_TICKS * self.context.scenario.raft.tick_ns;
+        let excess = |node: &u8| {
+            let segments =
+                logs[node].lock().segments_without_pause(self.newest_segment(*node), now_ns(), idle_ns);
+            self.excess(*node, segments)
+        };
         let wait = || self.until_cleaned(RULE, || members.iter().find_map(excess));
         let advances = |node: &u8| excess(node).is_none() || used_bytes(node) < before[node];
         match wait().await {
@@ -170,7 +206,7 @@ impl HarshSteps<'_> {
         names.filter_map(|name| u64::from_str_radix(name, 16).ok()).max().unwrap_or(0)
     }
 
-    /// What a member without keys has beyond its bounds. Its log has begun `new_segments` since the keys were deleted.
+    /// What a member without keys has beyond its bounds. Its log has begun `new_segments` since it was last idle.
     fn excess(&self, node: u8, new_segments: u64) -> Option<String> {
         let Some(stats) = self.reader(node).map(|reader| reader.value_stats()) else {
             return Some(format!("n{node} runs"));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv::client::{Client, Writer};
+use kv::client::{Client, ClientError, Writer};
 use kv::command::KeyRange;
 use kv::server::AutoCompaction;
 use kv::watch::WatchRequest;
@@ -31,9 +31,7 @@ impl StoreSteps<'_> {
         for &node in all {
             let Some(view) = self.cluster.view(node) else { continue };
             let mut watcher = KvView::of(&*view).watches.watch(&WatchRequest::new(KeyRange::Key(KEY.into())));
-            if !matches!(self.answer(HEAL_NS_MAX, client.put(KEY, "")).await, Some(Ok(_))) {
-                continue;
-            }
+            self.succeeds("a put", || client.put(KEY, "")).await?;
             let reported = async {
                 loop {
                     match watcher.next().await {
@@ -46,9 +44,7 @@ impl StoreSteps<'_> {
             };
             self.promptly(node, "a watch reports a put", 0, reported).await?;
         }
-        let Some(Ok(lease)) = self.answer(HEAL_NS_MAX, client.grant_lease(None, LEASE_TTL)).await else {
-            return Ok(());
-        };
+        let lease = self.succeeds("the grant of a lease", || client.grant_lease(None, LEASE_TTL)).await?;
         let ended = async {
             while !client.leases().await.is_ok_and(|leases| !leases.contains(&lease)) {
                 self.context.time.sleep(WATCH_NS).await;
@@ -59,6 +55,27 @@ impl StoreSteps<'_> {
             .map_err(|failure| failure.at(Site::on(leader).lease(lease.get())))?;
         self.history_is_compacted(leader).await?;
         self.leadership_is_transferred(&client, all).await
+    }
+
+    /// Repeats a call until it succeeds. A client's own timeout can be shorter than a calm cluster needs.
+    async fn succeeds<T, Call: Future<Output = Result<T, ClientError>>>(
+        &self,
+        what: &str,
+        call: impl Fn() -> Call,
+    ) -> Result<T, Failure> {
+        let repeated = async {
+            loop {
+                match call().await {
+                    Ok(answer) => return answer,
+                    Err(error) => self.context.log("calm", || format!("{what} fails: {error}")),
+                }
+                self.context.time.sleep(WATCH_NS).await;
+            }
+        };
+        match self.answer(HEAL_NS_MAX, repeated).await {
+            Some(answer) => Ok(answer),
+            None => Err(self.stuck(&format!("{what} succeeds in a calm cluster"), HEAL_NS_MAX).await),
+        }
     }
 
     async fn leadership_is_transferred(&self, client: &Client, all: &BTreeSet<u8>) -> Result<(), Failure> {

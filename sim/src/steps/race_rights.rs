@@ -1,5 +1,7 @@
 //! Enables authentication while a [race](super::races) holds the stream of an anonymous caller.
 
+use std::collections::BTreeMap;
+
 use etcd::proto::authpb::UserAddOptions;
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
@@ -49,12 +51,12 @@ impl StoreSteps<'_> {
         Ok(is_applied)
     }
 
-    /// Judges the streams of the race, and leaves a cluster without users.
-    pub(super) async fn end_lockout(&self, have_all_completed: bool) -> Result<(), Failure> {
+    /// Judges the streams of the race, and leaves a cluster without users. `have_all_completed` is about the streams of each node.
+    pub(super) async fn end_lockout(&self, have_all_completed: &BTreeMap<u8, bool>) -> Result<(), Failure> {
         let lockout = std::mem::take(&mut self.state.races.lock().lockout);
         match lockout {
             Lockout::NotBegun => return Ok(()),
-            Lockout::AppliedOn(node) if have_all_completed => {
+            Lockout::AppliedOn(node) if have_all_completed.get(&node) == Some(&true) => {
                 let text = format!(
                     "n{node} enabled authentication, and then sent the rest of the held stream to an anonymous caller"
                 );

@@ -1,7 +1,7 @@
-//! Watches that last through a [race](super::races). They must report every change, and end as compacted only if that is true.
+//! Watches that last through a [race](super::races). They must report every change, and end only for a reason that is true.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kv::command::KeyRange;
 use kv::state_machine::KvReader;
@@ -17,6 +17,10 @@ use crate::workload::view::KvView;
 
 pub(super) struct RaceWatch {
     node: u8,
+    /// How often its node had started when it began.
+    starts: u32,
+    /// Whether it has ended because, as it says, its node is stopping.
+    has_stopped: Arc<AtomicBool>,
     /// It has reported all changes up to this revision.
     through: Arc<AtomicU64>,
     /// Dropping this ends the watch. It is closed if the watch has ended by itself, or with its process.
@@ -43,7 +47,14 @@ impl StoreSteps<'_> {
         let mut watcher = watches.watch(&request);
         let through = Arc::new(AtomicU64::new(from - 1));
         let (stop, mut stopped) = oneshot::channel();
-        self.state.races.lock().watches.push(RaceWatch { node, through: Arc::clone(&through), stop });
+        let has_stopped = Arc::new(AtomicBool::new(false));
+        self.state.races.lock().watches.push(RaceWatch {
+            node,
+            starts: self.cluster.machine(node).starts(),
+            has_stopped: Arc::clone(&has_stopped),
+            through: Arc::clone(&through),
+            stop,
+        });
 
         let invariants = self.context.invariants.clone();
         let model = self.model.clone();
@@ -64,7 +75,7 @@ impl StoreSteps<'_> {
                         );
                         return invariants.fail(Failure::new(EVENTS, text).at(site));
                     }
-                    Err(_) => return,
+                    Err(error) => return has_stopped.store(error == WatchError::Stopped, Ordering::Relaxed),
                 };
                 let events: Vec<_> = batch.events().cloned().collect();
                 if let Err(difference) = model.now().check_events(&request, next..=batch.through, &events, 0)
@@ -80,7 +91,7 @@ impl StoreSteps<'_> {
     pub(super) async fn end_watches(&self) -> Result<(), Failure> {
         let watches = std::mem::take(&mut self.state.races.lock().watches);
         let newest = self.model.now().revision();
-        for RaceWatch { node, through, stop } in watches {
+        for RaceWatch { node, starts, has_stopped, through, stop } in watches {
             let through = || through.load(Ordering::Relaxed);
             if !self.within(HEAL_NS_MAX, || stop.is_closed() || through() >= newest).await? {
                 let text = format!(
@@ -89,6 +100,15 @@ impl StoreSteps<'_> {
                     self.describe()
                 );
                 return Err(Failure::new(EVENTS, text).at(Site::on(node).revision(through() + 1)));
+            }
+            // A watch ends in the same way if it needs a damaged value.
+            let needs_stop =
+                has_stopped.load(Ordering::Relaxed) && !self.state.damaged_values.lock().contains(&node);
+            let has_node_stopped =
+                || self.cluster.view(node).is_none() || self.cluster.machine(node).starts() > starts;
+            if needs_stop && !self.within(HEAL_NS_MAX, has_node_stopped).await? {
+                let text = "a watch ends because its node is stopping, but the node goes on";
+                return Err(Failure::new(EVENTS, text.to_owned()).at(Site::on(node).revision(through() + 1)));
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The store's part of a [race](sim_engine::plan::race): the clients that make its jobs run, and the events that need to know about keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv::client::{Client, Writer};
@@ -51,8 +51,8 @@ const LEASE_TTL: Duration = Duration::from_millis(300);
 pub(super) struct RaceClients {
     /// How many numbers for operations all races have used.
     numbers: u32,
-    /// One of these may be held.
-    errands: Vec<JoinHandle<Option<()>>>,
+    /// Each with the node that it calls. One of these may be held.
+    errands: Vec<(u8, JoinHandle<Option<()>>)>,
     pub(super) watches: Vec<RaceWatch>,
     pub(super) lockout: Lockout,
     /// The bytes of damaged values that were in no file of the store yet, but in one that a job was preparing.
@@ -79,7 +79,7 @@ impl StoreSteps<'_> {
             self.put_values_once().await;
             for node in self.cluster.nodes() {
                 let errand = etcd.start_patient_errand(kind, self.next_number(), node);
-                self.state.races.lock().errands.extend(errand);
+                self.state.races.lock().errands.extend(errand.map(|errand| (node, errand)));
             }
             return Ok(());
         }
@@ -176,10 +176,13 @@ impl StoreSteps<'_> {
     /// Leaves a small state without damage to the faults of the plan.
     pub(super) async fn end_race(&self, all: &BTreeSet<u8>) -> Result<(), Failure> {
         let errands = std::mem::take(&mut self.state.races.lock().errands);
-        self.wait("the calls of a race end", HEAL_NS_MAX, || errands.iter().all(JoinHandle::is_finished))
+        self.wait("the calls of a race end", HEAL_NS_MAX, || errands.iter().all(|(_, it)| it.is_finished()))
             .await?;
-        let results = futures_util::future::join_all(errands).await;
-        self.end_lockout(results.iter().all(|result| matches!(result, Ok(Some(()))))).await?;
+        let mut have_all_completed = BTreeMap::new();
+        for (node, errand) in errands {
+            *have_all_completed.entry(node).or_insert(true) &= matches!(errand.await, Ok(Some(())));
+        }
+        self.end_lockout(&have_all_completed).await?;
         self.end_watches().await?;
         let damaged = self.state.damaged_values.lock().clone();
         for node in damaged {

@@ -237,6 +237,14 @@ impl Conservation {
         }
     }
 
+    /// Takes the copies out of a census that are shorter than their value.
+    pub(crate) fn drop_shortened(&self, census: &mut Census) {
+        census.copies.retain(|id, copies| {
+            copies.retain(|copy| self.lengths.get(id).is_none_or(|length| copy.length() >= *length));
+            !copies.is_empty()
+        });
+    }
+
     fn observe_file(&mut self, id: u32, node: u8, now: Checkpoints) {
         // A new process may not have removed the unfinished files of the previous one yet.
         if now.finished == 0 {
@@ -248,11 +256,9 @@ impl Conservation {
         }
     }
 
-    /// Records a fault by the copies before and after it. Returns the values that it has destroyed.
+    /// Records a fault by the copies before and after it. `before` must have been observed. Returns the values that the fault has destroyed.
     pub(crate) fn damaged(&mut self, before: &Census, after: &Census) -> Vec<u32> {
-        self.observe(before);
         let counts = |id: u32, copy: &Copy| match copy.kind {
-            _ if self.lengths.get(&id).is_some_and(|length| copy.length() < *length) => false,
             Kind::Log if !self.filed.contains(&id) => true,
             Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
             Kind::Snapshot | Kind::File => copy.is_usable && !self.is_unfinished_link(copy),

@@ -230,6 +230,16 @@ impl Machine {
         !self.before_damage.is_empty()
     }
 
+    /// Whether an ordinary run has damaged a file below a folder with this name at some time.
+    pub(super) fn was_damaged_in(&self, folder: &str) -> bool {
+        self.marks.iter().any(|mark| mark.path.iter().any(|name| name == folder))
+    }
+
+    /// Whether no fault has changed any of its files.
+    pub(crate) fn is_untouched(&self) -> bool {
+        self.marks.is_empty() && self.hits.is_empty()
+    }
+
     /// Whether such damage may not be repaired yet.
     pub(crate) fn has_damage(&self) -> bool {
         self.has_damage || self.was_hit(Part::Log) || self.was_hit(Part::Snapshot)

@@ -34,10 +34,13 @@ fn blames_intact_files(machine: &Machine, why: &str) -> bool {
     let was_hit = |parts: &[Part]| parts.iter().any(|part| machine.was_hit(*part));
     let places = [
         ("/identity", was_hit(&[Part::Other])),
-        ("/logs", machine.was_damaged() || was_hit(&[Part::Log, Part::Other])),
+        ("/logs", machine.was_damaged_in("logs") || was_hit(&[Part::Log, Part::Other])),
         (
             "/snapshots",
-            machine.was_damaged() || was_hit(&[Part::Snapshot, Part::Values, Part::Record, Part::Other]),
+            // A snapshot links the store's value files.
+            machine.was_damaged_in("snapshots")
+                || machine.was_damaged_in("values")
+                || was_hit(&[Part::Snapshot, Part::Values, Part::Record, Part::Other]),
         ),
     ];
     let named: Vec<bool> =

@@ -29,8 +29,8 @@ struct State {
     waiting: Vec<Ambush>,
     /// The faults that wait for a certain step, by its name. Each takes the node.
     by_step: BTreeMap<String, Vec<oneshot::Sender<u8>>>,
-    /// The nodes that have reached the steps that a rule asks about.
-    recorded: BTreeMap<&'static str, BTreeSet<u8>>,
+    /// How often each node has reached the steps that a rule asks about.
+    recorded: BTreeMap<&'static str, BTreeMap<u8, u64>>,
 }
 
 struct Ambush {
@@ -57,11 +57,16 @@ impl Ambushes {
 
     /// Begins to record which nodes reach this step, anew.
     pub fn record(&self, step: &'static str) {
-        self.0.lock().recorded.insert(step, BTreeSet::new());
+        self.0.lock().recorded.insert(step, BTreeMap::new());
     }
 
     /// The nodes that have reached this step since [`record`](Self::record).
     pub fn nodes_at(&self, step: &str) -> BTreeSet<u8> {
+        self.times_at(step).into_keys().collect()
+    }
+
+    /// How often each of them has done so.
+    pub(crate) fn times_at(&self, step: &str) -> BTreeMap<u8, u64> {
         self.0.lock().recorded.get(step).cloned().unwrap_or_default()
     }
 
@@ -69,7 +74,7 @@ impl Ambushes {
     pub fn reached(&self, node: u8, step: &str) -> Option<u64> {
         let State { counts, waiting, by_step, recorded } = &mut *self.0.lock();
         if let Some(nodes) = recorded.get_mut(step) {
-            nodes.insert(node);
+            *nodes.entry(node).or_default() += 1;
         }
         for strike in by_step.remove(step).unwrap_or_default() {
             // Fails only if the run has ended.

@@ -40,7 +40,7 @@ impl Nemesis {
                 self.cluster.decay(node, &region, part, harm, &mut random);
             }
         }
-        let destroyed = self.conservation.lock().damaged(&before, &self.census(&all));
+        let destroyed = self.record_damage(&before, &all);
         for id in destroyed.into_iter().filter(|id| stored.contains(id)) {
             self.cluster.context().note(&format!("no usable copy of the value {id} is left"));
         }
@@ -52,8 +52,16 @@ impl Nemesis {
         let before = self.cluster.context().scenario.harsh.then(|| self.census(&all));
         self.cluster.damage(node, file);
         if let Some(before) = before {
-            self.conservation.lock().damaged(&before, &self.census(&all));
+            self.record_damage(&before, &all);
         }
+    }
+
+    /// Records a fault after which only the copies on `nodes` are left. Returns the values that it has destroyed.
+    pub(crate) fn record_damage(&self, before: &Census, nodes: &BTreeSet<u8>) -> Vec<u32> {
+        // The next census needs the lengths of new values.
+        self.conservation.lock().observe(before);
+        let after = self.census(nodes);
+        self.conservation.lock().damaged(before, &after)
     }
 
     /// Finds the intact copies of all values on the disks of these nodes.
@@ -65,6 +73,7 @@ impl Nemesis {
             let checkpoints = Checkpoints { start: machine.starts(), finished: probes::checkpoints_of(node) };
             census.checkpoints.insert(node, checkpoints);
         }
+        self.conservation.lock().drop_shortened(&mut census);
         census
     }
 }

@@ -64,7 +64,15 @@ impl Simulation {
         let (index, backup) = (view.applied().index, |index| view.raft().read_snapshot(index));
         match self.answer(HEAL_NS_MAX, backup(index)).await {
             Some(Ok(Ok(()))) => {}
-            // The file may have the damage of an earlier fault.
+            Some(Ok(Err(error))) if self.cluster.machine(node).is_untouched() => {
+                let text = format!(
+                    "n{node} hands out a damaged snapshot, although no fault has hit its files: {error}"
+                );
+                return Err(
+                    Failure::new("a snapshot keeps its files", text).seen_in([Witness::Node { node }])
+                );
+            }
+            // The file may have the damage of an earlier fault, or the node refuses for now.
             Some(_) => return Ok(()),
             None => {
                 return Err(self

@@ -61,10 +61,7 @@ impl Simulation {
         };
         if serving != all {
             // Only an operator can get at the files of a member that does not start.
-            self.nemesis
-                .conservation
-                .lock()
-                .damaged(&self.nemesis.census(&all), &self.nemesis.census(&serving));
+            self.nemesis.record_damage(&self.nemesis.census(&all), &serving);
         }
         self.harshness.lock().members_down = (all.len() - serving.len()) as u64;
         steps(Stage::Healed, self, &serving).await?;
@@ -177,9 +174,10 @@ impl Simulation {
             // With a quorum, all members that need no snapshot must serve, and a write must succeed.
             let only_snapshots_are_missing = !running().all(|it| follows(&it))
                 && running().filter(follows).all(|(node, _)| serving.contains(&node));
-            if is_one_down
-                && senders.all(|(node, _)| awaits_repair(node))
-                && (2 * running().filter(follows).count() <= members.len() || only_snapshots_are_missing)
+            let is_snapshot_withheld = is_one_down && senders.all(|(node, _)| awaits_repair(node));
+            let lacks_quorum = 2 * running().filter(follows).count() <= members.len();
+            if is_snapshot_withheld
+                && (lacks_quorum || only_snapshots_are_missing)
                 && self.lack_a_value(&running().map(|(node, _)| node).collect::<Vec<_>>())
             {
                 return true;

@@ -60,13 +60,20 @@ impl Simulation {
     }
 
     /// Counts the changes from a leader that has reached [`HANDS_OVER`] to a member with a higher priority, without the first `skipped`
-    /// leaders. The operator has asked for these. If the leadership goes back and forth, each way back still counts as an election.
+    /// leaders. The operator has asked for these. Each attempt excuses one change, and each way back still counts as an election.
     fn count_handovers(&self, skipped: usize) -> u64 {
         let leaders = self.context.invariants.rules().election_safety.leaders();
-        let handed_over = self.context.ambushes.nodes_at(HANDS_OVER);
+        let mut attempts = self.context.ambushes.times_at(HANDS_OVER);
         let changes = leaders.windows(2).skip(skipped).map(|pair| (pair[0].0 as u8, pair[1].0 as u8));
         let priority = |node: &u8| self.context.priority_of(*node);
-        changes.filter(|(old, new)| handed_over.contains(old) && priority(new) > priority(old)).count() as u64
+        let mut handovers = 0;
+        for (old, _) in changes.filter(|(old, new)| priority(new) > priority(old)) {
+            if let Some(left @ 1..) = attempts.get_mut(&old) {
+                *left -= 1;
+                handovers += 1;
+            }
+        }
+        handovers
     }
 
     /// The first write may have to wait for an election. So may one during which the leader finds old damage in its log, and restarts.
