@@ -154,7 +154,8 @@ pub(crate) fn kv_options(context: &RunContext, raft: &NodeOptions, store: StoreK
             },
         },
         // A few rows, so that other jobs run in between.
-        step_bytes: checkpoint_bytes as usize / draw("steps of a checkpoint", 8, &[1, 3]),
+        step_bytes: checkpoint_bytes as usize
+            / if context.scenario.extreme { 8 } else { draw("steps of a checkpoint", 8, &[1, 3]) },
         dead_bytes_min: draw("checkpoints of dead bytes", 1, &[0, 8]) * checkpoint_bytes,
     }
 }
@@ -177,7 +178,8 @@ fn server_options(context: &RunContext, node: u8) -> ServerOptions {
         proposal_bytes_max: draw_size("proposal_bytes_max", usual.proposal_bytes_max, &[64 << 10, 2 << 20]),
         reads_max: draw_size("reads_max", usual.reads_max, &[2, 16]),
         // On some nodes, watchers must often read the history.
-        watch_bytes_max: WATCH_BYTES_MAX[turn % WATCH_BYTES_MAX.len()],
+        watch_bytes_max: WATCH_BYTES_MAX
+            [if context.scenario.extreme { 0 } else { turn % WATCH_BYTES_MAX.len() }],
     };
     server.handshake_timeout = draw_ms("the server's handshake_timeout", 5_000, &[1_000]);
     server.idle_max = draw_ms("the server's idle_max", 300_000, &[2_000]);

@@ -107,26 +107,28 @@ impl Variant {
 
     /// These runs come on top of [`CHECKED_PER_MILLE`].
     pub(crate) fn of(context: &RunContext) -> Option<Self> {
+        Self::draw(context).map(|(variant, _)| variant)
+    }
+
+    fn draw(context: &RunContext) -> Option<(Self, LeaderDisk)> {
         if !context.scenario.harsh {
             return None;
         }
-        match Random::stream(context.seed, "old values").below(1_000) {
-            0..30 => Some(Self::OldValues),
-            30..45 => Some(Self::Rewrites),
-            45..60 => Some(Self::RareSnapshots),
-            60..90 => Some(Self::LastCopy),
-            _ => Self::beside_larger_leader(context),
-        }
+        Some(match Random::stream(context.seed, "old values").below(1_000) {
+            0..30 => (Self::OldValues, LeaderDisk::Usual),
+            30..45 => (Self::Rewrites, LeaderDisk::Usual),
+            45..60 => (Self::RareSnapshots, LeaderDisk::Usual),
+            60..90 => (Self::LastCopy, LeaderDisk::Usual),
+            970..980 => (Self::OldValues, LeaderDisk::Unlimited),
+            980.. => (Self::Rewrites, LeaderDisk::Unlimited),
+            _ => return None,
+        })
     }
+}
 
-    /// Further runs, in which the leader has space without end. It is the same draw as in [`Self::of`], with other ranges.
-    fn beside_larger_leader(context: &RunContext) -> Option<Self> {
-        match Random::stream(context.seed, "old values").below(1_000) {
-            970..980 => Some(Self::OldValues),
-            980.. => Some(Self::Rewrites),
-            _ => None,
-        }
-    }
+enum LeaderDisk {
+    Usual,
+    Unlimited,
 }
 
 impl HarshSteps<'_> {
@@ -341,7 +343,8 @@ impl Filling<'_> {
     }
 
     fn has_larger_leader(&self) -> bool {
-        self.members.len() >= 3 && Variant::beside_larger_leader(&self.steps.context).is_some()
+        self.members.len() >= 3
+            && matches!(Variant::draw(&self.steps.context), Some((_, LeaderDisk::Unlimited)))
     }
 
     /// Whether the small member must return while a client sends commands.

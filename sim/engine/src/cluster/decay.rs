@@ -1,6 +1,6 @@
 //! The damage of harsh runs: to any file, also of a running node, and whatever it loses.
 //!
-//! Only the very last write to the log is never damaged alone. A node cannot tell damage there from a crash, and then forgets what it has promised.
+//! The last write to the log is damaged only together with earlier ones. Alone, that looks like a crash, and the node forgets what it has promised.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -101,34 +101,14 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     events.extend(before.last(EVENTS_MAX, |it| it.text.starts_with(RACE) && it.text.contains(" is held ")));
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && is_involved(it)));
     // Other nodes must not crowd out the one that the message names.
-    let mut first_words = failure.detail.lines().next().unwrap_or_default().split([' ', ':', ',']);
-    let named = first_words.find_map(|word| word.strip_prefix('n')?.parse().ok()).map(Source::Node);
+    let named = first_named_node(failure);
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && Some(it.source) == named));
     // A discard can remove the copy that another node needs.
     events.extend(before.last(REPETITIONS_MAX, |it| has_topic(it, &["apply/state-discarded"])));
     if failure.detail.contains("run out of disk space") {
         events.extend(before.how_a_log_filled());
     }
-    // The reason of a stop is the node's own text, in which "read" means another thing.
-    let text = failure.to_string();
-    let first_line = text.lines().next().unwrap_or_default();
-    let first_line = first_line.split("stopped:").next().unwrap_or_default();
-    let subject = format!("{first_line} {}", failure.reason.as_deref().unwrap_or_default());
-    let mentions = |start: &str| subject.split_whitespace().any(|word| word.starts_with(start));
-    for (_, topics) in FEATURES.iter().filter(|(word, _)| mentions(word)) {
-        events.extend(
-            before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, topics) && is_involved(it)),
-        );
-    }
-    for (_, words) in NOTES.iter().filter(|(word, _)| mentions(word)) {
-        let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));
-        events.extend(
-            before.last(EVENTS_MAX / 2, |it| {
-                is_about(it) && (it.source == Source::Simulation || is_involved(it))
-            }),
-        );
-        events.extend(before.last(EVENTS_MAX / 2, |it| is_about(it) && Some(it.source) == named));
-    }
+    events.extend(by_keyword(before, failure, is_involved));
     events.extend(calls.into_iter().flat_map(|calls| calls.events));
     if failure.detail.contains("panicked at raft/src/core/") {
         // The core checks its invariants after each input, so the last message is the likely cause.
@@ -139,7 +119,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     if is_leaderless(failure) {
         events.extend(failed_elections(timeline, before));
     }
-    if mentions("read") || mentions("linearizab") {
+    if mentions(failure, "read") || mentions(failure, "linearizab") {
         events.extend(leases::stale_read(timeline, violation));
     }
     if failure.rule.contains("read") {
@@ -151,7 +131,43 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     events
 }
 
-/// The same for the step of an operator that began with the event `step`.
+fn first_named_node(failure: &Failure) -> Option<Source> {
+    let mut words = failure.detail.lines().next().unwrap_or_default().split([' ', ':', ',']);
+    words.find_map(|word| word.strip_prefix('n')?.parse().ok()).map(Source::Node)
+}
+
+/// Whether a word in the first line of a failure, or in its reason, begins with `start`.
+fn mentions(failure: &Failure, start: &str) -> bool {
+    let text = failure.to_string();
+    let first_line = text.lines().next().unwrap_or_default();
+    // The reason of a stop is the node's own text, in which "read" means another thing.
+    let first_line = first_line.split("stopped:").next().unwrap_or_default();
+    let reason = failure.reason.as_deref().unwrap_or_default();
+    first_line.split_whitespace().chain(reason.split_whitespace()).any(|word| word.starts_with(start))
+}
+
+/// The last events of the [`FEATURES`] and [`NOTES`] that a failure mentions.
+fn by_keyword(before: Before<'_>, failure: &Failure, is_involved: impl Fn(&Record) -> bool) -> Vec<usize> {
+    let named = first_named_node(failure);
+    let mut events = Vec::new();
+    for (_, topics) in FEATURES.iter().filter(|(word, _)| mentions(failure, word)) {
+        events.extend(
+            before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, topics) && is_involved(it)),
+        );
+    }
+    for (_, words) in NOTES.iter().filter(|(word, _)| mentions(failure, word)) {
+        let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));
+        events.extend(
+            before.last(EVENTS_MAX / 2, |it| {
+                is_about(it) && (it.source == Source::Simulation || is_involved(it))
+            }),
+        );
+        events.extend(before.last(EVENTS_MAX / 2, |it| is_about(it) && Some(it.source) == named));
+    }
+    events
+}
+
+/// The same as [`events`] for the step of an operator that began with the event `step`.
 fn of_operator(timeline: &Timeline, step: usize, violation: usize, failure: &Failure) -> Vec<usize> {
     let before = Before(&timeline.records[..violation]);
     // A history is checked long after the call that went wrong.

@@ -30,7 +30,7 @@ impl<S: Service> Operator<'_, S> {
         self.pods.allow_exit(COPY);
         self.start_copy(original, other).await?;
 
-        self.wait(ONE_PROCESS, || self.pods.hold(other).is_some()).await?;
+        self.wait(ONE_PROCESS, || self.pods.halt_marker(other).is_some()).await?;
         self.expect_undisturbed(&[original])?;
         self.pods.stop(original);
         self.expect_no_start(original, other).await?;

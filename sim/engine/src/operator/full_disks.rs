@@ -74,7 +74,7 @@ impl<S: Service> Operator<'_, S> {
         if self.pods.ledger(|ledger| ledger.owed()) != before {
             return Err(Failure::new("a member that has halted stays halted", self.describe()));
         }
-        let halted = others.iter().copied().filter(|pod| self.pods.hold(*pod).is_some());
+        let halted = others.iter().copied().filter(|pod| self.pods.halt_marker(*pod).is_some());
         let sides: Vec<usize> = halted.chain([recovered]).collect();
         let chosen = *self.random.pick(&sides);
         self.stop_all();

@@ -68,7 +68,7 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
-    /// All pods look empty then, and must not bootstrap a cluster.
+    /// The recovered member loses its volume just after a joiner has moved its files aside. All pods now look empty, and must not bootstrap.
     pub(super) async fn lose_recovered(&mut self) -> Result<(), Failure> {
         let order = self.shuffled();
         let recovered = order[0];

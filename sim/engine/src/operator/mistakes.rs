@@ -75,7 +75,10 @@ impl<S: Service> Operator<'_, S> {
     }
 
     pub(super) fn expect_undisturbed(&self, pods: &[usize]) -> Result<(), Failure> {
-        match pods.iter().find(|pod| self.pods.hold(**pod).is_some() || self.pods.raft(**pod).is_none()) {
+        match pods
+            .iter()
+            .find(|pod| self.pods.halt_marker(**pod).is_some() || self.pods.raft(**pod).is_none())
+        {
             Some(_) => Err(Failure::new(UNDISTURBED, self.describe())),
             None => Ok(()),
         }
@@ -87,7 +90,10 @@ impl<S: Service> Operator<'_, S> {
         self.pods.take_stock();
         self.pods.ledger(|ledger| ledger.check_set_aside())?;
         let side = |pod: usize| {
-            Some((self.pods.cluster(pod)?, self.pods.hold(pod).is_some_and(|it| it.addresses.is_empty())))
+            Some((
+                self.pods.cluster(pod)?,
+                self.pods.halt_marker(pod).is_some_and(|it| it.addresses.is_empty()),
+            ))
         };
         let sides = Vec::from_iter((0..self.size).filter_map(side).collect::<BTreeSet<_>>());
         if sides.len() < 2 {
@@ -508,7 +514,7 @@ impl<S: Service> Operator<'_, S> {
         self.start_all();
         self.pass(PATIENCE_NS).await?;
         self.expect_undisturbed(if is_first && !is_given_up { &order[..1] } else { others })?;
-        if (0..self.size).all(|pod| self.pods.hold(pod).is_none()) {
+        if (0..self.size).all(|pod| self.pods.halt_marker(pod).is_none()) {
             return Err(Failure::new(
                 NOTHING_DISCARDED,
                 format!("nobody has stopped for good: {}", self.describe()),
@@ -584,7 +590,7 @@ impl<S: Service> Operator<'_, S> {
         }
         self.pods.start(intact);
         self.pass(PATIENCE_NS).await?;
-        if self.pods.hold(intact).is_none() {
+        if self.pods.halt_marker(intact).is_none() {
             return Err(Failure::new(
                 NOTHING_DISCARDED,
                 format!(

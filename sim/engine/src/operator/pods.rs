@@ -344,7 +344,7 @@ impl<S: Service> Pods<S> {
         Some(self.state.lock().pods[pod].volume.identity()?.cluster?.cluster)
     }
 
-    pub(super) fn hold(&self, pod: usize) -> Option<HaltMarker> {
+    pub(super) fn halt_marker(&self, pod: usize) -> Option<HaltMarker> {
         let volume = &self.state.lock().pods[pod].volume;
         HaltMarker::load(
             &volume.disk.process_crash_image(),

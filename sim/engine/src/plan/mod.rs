@@ -219,8 +219,12 @@ impl Plan {
             ("unapplied_bytes_max", raft.unapplied_bytes_max),
             ("checkpoint_bytes", storage.checkpoint_bytes),
             ("clients", workload.clients.into()),
+            ("keys", workload.keys.into()),
             ("timeout_ns", workload.timeout_ns),
         ];
+        if self.scenario.harsh && workload.value_bytes == 0 {
+            return Err("value_bytes is 0, and must be at least 1 in a harsh run".to_owned());
+        }
         if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
             return Err(format!("{name} is 0, and must be at least 1"));
         }

@@ -60,7 +60,7 @@ pub fn side_rivals(step: &str) -> Option<&'static [Rival]> {
 pub struct Race {
     /// The first node that reaches this step is held there.
     pub step: String,
-    /// So often, the step passes before that.
+    /// How many times the step is passed before the hold.
     pub skips: u8,
     /// These complete one after the other.
     pub rivals: Vec<Rival>,
@@ -183,6 +183,7 @@ fn draw(step: &str, random: &mut Random) -> Race {
         rivals.retain(|rival| *rival != Rival::Users);
         endings.push(Rival::Users);
     }
+    // An index past the end means none.
     rivals.extend(endings.get(random.below(RACES_PER_ENDING) as usize));
     let skips = *random.pick(&[0, 0, 0, 1, 2, 4]);
     Race { step: step.to_owned(), skips, rivals, seed: random.next_u64() }

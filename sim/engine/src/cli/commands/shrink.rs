@@ -49,7 +49,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         return Err(format!("{}: it is a directory; name a file for the small plan", path.display()).into());
     }
     // The small plan must name the planted bug that it needs.
-    let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok());
+    let mutant = plan.mutant.or_else(|| std::env::var("RAFTKV_MUTANT").ok().filter(|id| !id.is_empty()));
     plan.mutant = mutant.filter(|_| !run.options.ignore_mutant);
     let runner = TrialRunner::new(*processes, *runs_max)?;
     let Some(found) = runner.run(&plan) else {
