@@ -38,7 +38,7 @@ const BATCH_BYTES: usize = 64 << 20;
 
 /// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
 pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
-    let (alarm, repaired) = (Arc::new(Notify::new()), Notify::new());
+    let (alarm, snapshot_suspected) = (Arc::new(Notify::new()), Notify::new());
     let notified = Arc::clone(&alarm);
     dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
 
@@ -46,7 +46,7 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second
         searched: BTreeSet::new(),
         repaired_total: 0,
         reported: BTreeSet::new(),
-        repaired: &repaired,
+        snapshot_suspected: &snapshot_suspected,
     };
     let scrubs = bytes_per_second > 0;
     let values = async {
@@ -63,22 +63,22 @@ pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second
     tokio::select! {
         biased;
         () = values => {}
-        () = renew_snapshots(&local, &repaired) => {}
-        _ = snapshot_scrub::run(&local, &dir.disk, bytes_per_second, &repaired), if scrubs => {}
+        () = renew_snapshots(&local, &snapshot_suspected) => {}
+        _ = snapshot_scrub::run(&local, &dir.disk, bytes_per_second, &snapshot_suspected), if scrubs => {}
     }
 }
 
 /// After each repair or suspicion, has the newest snapshot replaced if it is damaged.
-async fn renew_snapshots(local: &Weak<Local>, repaired: &Notify) {
+async fn renew_snapshots(local: &Weak<Local>, snapshot_suspected: &Notify) {
     loop {
-        repaired.notified().await;
+        snapshot_suspected.notified().await;
         let node = |local: Arc<Local>| Some((local.node()?.raft.clone(), Arc::clone(&local.clock)));
         let Some((raft, clock)) = local.upgrade().and_then(node) else { return };
         // A request verifies the newest snapshot. But it can be answered with one that was committed in the meantime, and that
         // began before the repair. The second request verifies that one.
         if raft.snapshot_from(Index::ZERO).await.is_err() || raft.snapshot_from(Index::ZERO).await.is_err() {
             clock.sleep_until(clock.now() + PAUSE).await;
-            repaired.notify_one();
+            snapshot_suspected.notify_one();
         }
     }
 }
@@ -90,8 +90,8 @@ struct Repairs<'a> {
     repaired_total: u64,
     /// The lost values that were logged.
     reported: BTreeSet<Position>,
-    /// Notified when the last damaged file is gone.
-    repaired: &'a Notify,
+    /// Notified when the last damaged file is gone, because the snapshot may still link it. The scrub of the snapshot notifies it too.
+    snapshot_suspected: &'a Notify,
 }
 
 impl Repairs<'_> {
@@ -140,7 +140,7 @@ impl Repairs<'_> {
         self.searched.clear();
         read(local, node, release_remains).await?;
         if std::mem::replace(&mut self.repaired_total, total) != total {
-            self.repaired.notify_one();
+            self.snapshot_suspected.notify_one();
         }
         Ok((stats.lost_values > 0).then_some(LOST_PAUSE))
     }

@@ -284,7 +284,8 @@ impl StoreCleanup {
         Ok(has_work.then_some(self.step_bytes as u64))
     }
 
-    /// Updates the cleanup reserve. A copy is what it is for, so it shrinks by what the copy has written.
+    /// Updates the counters behind the cleanup reserve, and returns the space for this step. The reserve includes a full copy of the
+    /// store, so what a running copy has written is subtracted.
     fn room(&self, progress: &Progress, files: &FileList, spare_bytes: u64) -> CleanupBudget {
         let copied_bytes = progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes());
         let largest_file_bytes = files.largest_bytes();

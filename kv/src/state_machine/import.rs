@@ -7,13 +7,14 @@
 //!
 //! The files that an earlier member has set aside in the data directory count as local too.
 //!
-//! Nothing is removed or changed here. Each value of a local file that the snapshot uses is compared with the received one, because
+//! No value is removed or changed here. Each value of a local file that the snapshot uses is compared with the received one, because
 //! the file may come from a wrong state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use raft::healing::is_set_aside;
@@ -139,6 +140,7 @@ struct LocalFile {
 /// The value files on this disk that the rows have not reached yet: those of the current store, of lost ones, and of those that
 /// were set aside.
 struct LocalFiles {
+    own: Arc<ValueDir>,
     /// In the order of their positions. They do not overlap.
     files: VecDeque<(LocalFile, Table)>,
 }
@@ -160,7 +162,7 @@ impl LocalFiles {
                 }
             }
         }
-        Self { files: files.into_values().collect() }
+        Self { own: Arc::clone(own), files: files.into_values().collect() }
     }
 
     /// Takes the file that covers a position, if it is intact and ends within a state of this revision.
@@ -181,11 +183,17 @@ impl LocalFiles {
     /// A file has a wrong value, and the later ones in its folder come from the same state. The next transfer does without them.
     fn distrust(&self, wrong: &LocalFile) -> StoreError {
         raft::sometimes!("snapshot/local-value-differs");
-        let later = self.files.iter().map(|(file, _)| file).filter(|file| Arc::ptr_eq(&file.dir, &wrong.dir));
-        for file in later.chain([wrong]) {
-            if let Err(error) = file.dir.table_copies.remove(file.number) {
-                return failed(error);
+        if Arc::ptr_eq(&wrong.dir, &self.own) {
+            let later =
+                self.files.iter().map(|(file, _)| file).filter(|file| Arc::ptr_eq(&file.dir, &self.own));
+            for file in later.chain([wrong]) {
+                if let Err(error) = file.dir.table_copies.remove(file.number) {
+                    return failed(error);
+                }
             }
+        } else {
+            // Files that were set aside stay as they are, and may be read-only.
+            self.own.distrusts_set_aside.store(true, Ordering::Relaxed);
         }
         let what = format!("{} has another value than the sender", wrong.dir.path_of(wrong.number).display());
         StoreError::corrupt("write a snapshot", what)
@@ -194,6 +202,9 @@ impl LocalFiles {
 
 /// The value folders of the stores that were set aside in the same data directory. One that cannot be read is left out.
 fn set_aside_beside(own: &ValueDir) -> Vec<Arc<ValueDir>> {
+    if own.distrusts_set_aside.load(Ordering::Relaxed) {
+        return Vec::new();
+    }
     let (Some(data_dir), Some(store_name)) = (own.store_dir().parent(), own.store_dir().file_name()) else {
         return Vec::new();
     };

@@ -192,7 +192,7 @@ pub(super) struct CleanupBudget {
 }
 
 impl CleanupBudget {
-    /// Returns `n` if a lack of space justifies rewriting a store or a value file as soon as 1/`n` of it is dead.
+    /// A store or a value file is usually rewritten when half of it is dead. Returns `n` if a lack of space justifies that at 1/`n`.
     /// `dead_bytes` is what all such rewrites would free.
     pub(super) fn early_divisor(self, dead_bytes: u64) -> Option<u64> {
         if raft::mutant!("dead-bytes-kept") {

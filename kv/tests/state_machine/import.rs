@@ -121,6 +121,27 @@ fn the_files_that_an_earlier_member_has_set_aside_are_used_again() {
     assert_eq!(inodes(files(&to)), inodes(files_in(&folder.join("store/values"))));
 }
 
+#[test]
+fn wrong_files_that_were_set_aside_are_neither_used_nor_changed() {
+    let [mut from, mut earlier] = [1_000, 2_000].map(|differing| {
+        let mut node = raised(Kind::Memory);
+        node.put("differs", &value(differing));
+        write(&mut node, 0..30, 0);
+        node.save();
+        node
+    });
+    earlier.close();
+    let mut to = TestNode::new(Kind::Memory);
+    let folder = to.dir.path().join("node/removed-2");
+    std::fs::rename(earlier.dir.path().join("node"), &folder).unwrap();
+    let tables = || std::fs::read_dir(folder.join("store/tables")).unwrap().count();
+    let before = tables();
+    let refused = send(&mut from, &mut to, 1_000).err().unwrap().to_string();
+    assert!(refused.contains("has another value than the sender"), "{refused}");
+    rebuild(&mut from, &mut to, 1_000);
+    assert_eq!(tables(), before);
+}
+
 /// A member whose store is discarded, and one with the same state.
 fn discarded(kind: Kind) -> (TestNode, TestNode) {
     let [from, mut to] = [Kind::Memory, kind].map(|kind| {

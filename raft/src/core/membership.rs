@@ -157,7 +157,7 @@ impl Raft {
         for (id, catch_up) in &mut leader.catching_up {
             let matched = leader.progress.get(id).map_or(Index::ZERO, |progress| progress.matched);
             if !catch_up.is_close {
-                catch_up.outdated_heartbeat = leader.reads.round;
+                catch_up.last_round_while_behind = leader.reads.round;
             }
             catch_up.tick(matched, last, round_ticks_max);
         }
@@ -178,7 +178,8 @@ impl Raft {
             let Some(progress) = leader.progress.get(id) else { continue };
             let answers = progress.silent_ticks < self.shared.config.election_timeout_ticks;
             // A joining learner also reports `state_behind` until it has measured its disk.
-            let has_reported = progress.acked_round > catch_up.outdated_heartbeat && !progress.state_behind;
+            let has_reported =
+                progress.acked_round > catch_up.last_round_while_behind && !progress.state_behind;
             let is_ready = (catch_up.is_close && has_reported) || crate::mutant!("promoted-early");
             if !answers || !is_ready {
                 continue;
@@ -201,7 +202,7 @@ impl Raft {
 
 impl CatchUp {
     fn new(goal: Index) -> Self {
-        Self { goal, ticks: 0, is_close: false, outdated_heartbeat: 0 }
+        Self { goal, ticks: 0, is_close: false, last_round_while_behind: 0 }
     }
 
     /// Counts a tick of the round. The learner's log matches up to `matched`, and the leader's log ends at `last`.

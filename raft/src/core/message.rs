@@ -98,8 +98,11 @@ pub enum MessageBody {
         space: Space,
         /// The follower lost entries that it had acknowledged. The leader asks how far its log still matches.
         damaged: bool,
-        /// Its state machine is too far behind to serve clients, or it has a higher priority and cannot lead now. It is no successor then.
-        /// A joining learner also sets this until it has measured its disk.
+        /// The leader must not hand over to this node, or promote it. It is set in three cases:
+        ///
+        /// - Its state machine is too far behind to serve clients.
+        /// - It has a higher priority than the leader, but cannot lead now.
+        /// - It is a joining learner that has not measured its disk.
         state_behind: bool,
     },
     /// A whole snapshot has arrived (§5.3).

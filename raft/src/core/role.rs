@@ -213,7 +213,7 @@ pub(super) struct CatchUp {
     /// The last round took less than an election timeout, and so has the current one until now.
     pub(super) is_close: bool,
     /// The last round of heartbeats before the learner was close. Its answers up to there describe an emptier disk.
-    pub(super) outdated_heartbeat: u64,
+    pub(super) last_round_while_behind: u64,
 }
 
 /// A leadership transfer in progress (§3.10).

@@ -131,7 +131,7 @@ fn allocate(_: &fs::File, _: Range<u64>, _: Length) -> io::Result<bool> {
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
+        fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path).map_err(quota_as_full)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -158,7 +158,7 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        fs::rename(from, to).map_err(quota_as_full)
     }
 
     /// Copies the file if the file system has no hard links, or if the names are on different ones.
@@ -166,7 +166,7 @@ impl Disk for RealDisk {
         use io::ErrorKind::{CrossesDevices, PermissionDenied, Unsupported};
         fs::hard_link(from, to).or_else(|error| match error.kind() {
             CrossesDevices | PermissionDenied | Unsupported => super::copy(self, from, to),
-            _ => Err(error),
+            _ => Err(quota_as_full(error)),
         })
     }
 

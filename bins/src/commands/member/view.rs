@@ -40,7 +40,9 @@ impl View {
     pub(super) async fn collect_reports(&self, global: &GlobalArgs) -> Option<Reports> {
         let followers = self.leader.peers.iter().filter(|peer| peer.answers).map(|peer| peer.id);
         let collectors = std::iter::once(self.leader.id).chain(followers);
-        let endpoints: Vec<String> = collectors.map(|id| self.addresses(NodeId(id)).client).collect();
+        let mut endpoints: Vec<String> = collectors.map(|id| self.addresses(NodeId(id)).client).collect();
+        // Behind a tunnel, only the operator's own endpoints answer.
+        endpoints.extend_from_slice(&global.endpoints);
         health::reports(&endpoints, global).await
     }
 

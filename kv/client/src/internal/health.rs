@@ -40,7 +40,7 @@ pub enum Obstacle {
     DiskStalled,
     /// Its log has lost entries that it may have acknowledged.
     LogDamaged,
-    /// The next entry cannot be applied until a damaged value is repaired.
+    /// The next entry cannot be applied until a damaged value is repaired, or until a new cluster version fits on the disk.
     Blocked,
     /// Its state machine loads a snapshot, waits for one, or is far behind its log.
     StateBehind,
@@ -118,7 +118,9 @@ impl fmt::Display for Obstacle {
             Self::AwaitsVoter => "takes no writes until a second listed member votes",
             Self::DiskStalled => "waits for its disk to finish a write",
             Self::LogDamaged => "has lost entries of its log",
-            Self::Blocked => "waits for the repair of a value",
+            Self::Blocked => {
+                "waits for the repair of a value, or for the disk space to record a new cluster version"
+            }
             Self::StateBehind => "has a state that is behind its log",
             Self::Unmeasured => "catches up, and does not know yet whether its disk is large enough",
             Self::ApplyStalled => "takes long to apply an entry",

@@ -149,7 +149,9 @@ impl Probes {
             let checked = match *check {
                 // A restart would only begin the repair or the catching up again.
                 "serializable_read" if path.starts_with("/livez") && !health.can(Ability::Serve) => Ok(()),
-                "data_corruption" if health.has(Obstacle::Blocked) => self.serves(),
+                "data_corruption" if health.has(Obstacle::Blocked) && self.damage().is_some() => {
+                    self.serves()
+                }
                 "linearizable_read" => self.reads(Consistency::Linearizable).await,
                 "serializable_read" => self.reads(Consistency::Serializable).await,
                 "non_learner" => self.api.monitor().role_obstacle().map_or(Ok(()), |why| Err(why.to_owned())),

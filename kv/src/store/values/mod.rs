@@ -76,6 +76,8 @@ pub(crate) struct ValueDir {
     pub(crate) is_suspected: AtomicBool,
     /// Whether the cleanup has repaired files to rewrite.
     pub(crate) has_repairs: AtomicBool,
+    /// Whether a value among the files that an earlier member has set aside differed from that in a received snapshot.
+    pub(crate) distrusts_set_aside: AtomicBool,
     /// The number of damaged values that were found since the start.
     pub(crate) damaged_total: AtomicU64,
 }
@@ -126,6 +128,7 @@ impl ValueDir {
             alarm: OnceLock::new(),
             is_suspected: AtomicBool::new(false),
             has_repairs: AtomicBool::new(false),
+            distrusts_set_aside: AtomicBool::new(false),
             damaged_total: AtomicU64::new(0),
         }))
     }
