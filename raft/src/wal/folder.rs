@@ -161,6 +161,8 @@ pub(super) struct Files {
     pub(super) extent: Option<Extent>,
     /// The last entry that other files show to have been applied.
     pub(super) applied: LogId,
+    /// The configured size of a segment; 0 if it is unknown.
+    pub(super) segment_bytes: u64,
 }
 
 impl Files {

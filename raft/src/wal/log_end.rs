@@ -20,8 +20,10 @@ use super::{WalError, WalIdentity};
 /// What other files say about the end of the log.
 #[derive(Clone, Copy)]
 pub(super) struct EndWitnesses {
-    /// The length that the newest segment is known to have had.
+    /// The length that the newest segment is known to have had; 0 without an extent.
     pub(super) extent_bytes: u64,
+    /// The configured size of a segment; 0 if it is unknown.
+    pub(super) segment_bytes: u64,
     /// This entry was durable.
     pub(super) applied: LogId,
 }
@@ -30,6 +32,24 @@ impl EndWitnesses {
     /// Where the newest segment must have a trailer.
     pub(super) fn trailer_at(self, segment: &[u8]) -> Option<u64> {
         Trailer::required_at(self.extent_bytes, segment.len() as u64)
+    }
+
+    /// An interrupted copy can end inside the newest segment, and lack both its trailer and the extent. The logs of release 0.2.0 have
+    /// neither. But every release gives a segment its full length before it writes records, so this fails in two cases:
+    ///
+    /// - The next record would end beyond the file.
+    /// - No record fits after the last one, although the file is shorter than a segment.
+    pub(super) fn refuse_cut_file(self, reach: &Reach, segment: &[u8], path: &Path) -> Result<(), WalError> {
+        let file_bytes = segment.len() as u64;
+        let may_be_full = reach.end + RECORD_BYTES > file_bytes && file_bytes >= self.segment_bytes;
+        let is_cut = reach.proof.end > file_bytes
+            && !may_be_full
+            && !is_terminated(segment, reach.salt, reach.end, u64::MAX);
+        if is_cut && !mutant!("cut-copy-opens") {
+            let reason = "the end of the log is truncated, so term and vote are lost".to_owned();
+            return Err(WalError::Corrupt { path: path.to_owned(), offset: file_bytes, reason });
+        }
+        Ok(())
     }
 
     /// The state that the log had reached at the end of its newest segment. Fails if that is unknown.

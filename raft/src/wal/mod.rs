@@ -241,7 +241,7 @@ impl Wal {
             return Err(missing());
         }
         let (folder, found) = Folder::open(disk, dir, identity, options)?;
-        let found = folder::Files { applied, ..found };
+        let found = folder::Files { applied, segment_bytes: options.segment_bytes, ..found };
         let scanned = recovery::scan_log(folder.identity, found, retain)?.ok_or_else(missing)?;
         if let End::Damaged { fault, configuration, .. } = &scanned.end
             && !may_cut(

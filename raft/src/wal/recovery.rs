@@ -137,7 +137,7 @@ pub(super) fn scan_log(
     retain: Retain,
 ) -> Result<Option<ScannedLog>, WalError> {
     let unread_through = if files.was_closed { retain.stored.min(retain.applied) } else { Index::ZERO };
-    let Files { may_lack_configurations, extent, applied, .. } = files;
+    let Files { may_lack_configurations, extent, applied, segment_bytes, .. } = files;
     let (mut parts, mut dead) = separate_live(files);
     for part in &parts {
         if let Part::Whole(found) = part
@@ -175,7 +175,8 @@ pub(super) fn scan_log(
         reading.take_older(part)?;
     }
     reading.final_through = Index(u64::MAX);
-    let witnesses = EndWitnesses { extent_bytes: extent.map_or(0, |extent| extent.bytes), applied };
+    let witnesses =
+        EndWitnesses { extent_bytes: extent.map_or(0, |extent| extent.bytes), segment_bytes, applied };
     let mut scanned = reading.take_newest(newest, identity, witnesses)?;
     dead.append(&mut scanned.dead);
     dead.sort_by(|a, b| a.path.cmp(&b.path));
@@ -430,6 +431,9 @@ impl Reading {
             None => panic!("a valid header contains the state of the log"),
         };
         let trailer = Trailer::find(&bytes, newest.salt);
+        if trailer.is_none() && witnesses.extent_bytes == 0 {
+            witnesses.refuse_cut_file(&reach(), &bytes, &newest.path)?;
+        }
         if trailer.is_none() && witnesses.trailer_at(&bytes).is_some() {
             witnesses.judge(&reach(), &bytes, &newest.path)?;
             tracing::error!(file = %newest.path.display(), "the trailer of the log is damaged; check the disk");

@@ -81,6 +81,18 @@ fn a_missing_or_truncated_segment_is_noticed() {
 }
 
 #[test]
+fn a_copy_that_ends_among_the_records_is_refused_without_its_extent() {
+    let member = Member::with_options(&[entries(1, 1..=40), entries(2, 41..=46)].concat(), FOUR_PAGES);
+    std::fs::remove_file(&member.files(".extent")[0]).unwrap();
+    let (path, last_at) = member.place(2, 46);
+    let file = RealDisk.open(&path, OpenMode::Write).unwrap();
+    for length in (512..last_at as u64).rev().step_by(5) {
+        file.set_len(length).unwrap();
+        assert_refused(&member, "is truncated");
+    }
+}
+
+#[test]
 fn one_destroyed_page_loses_no_entry_and_no_vote_in_silence() {
     // The records end on the third page, which also has the second vote.
     let all = [entries(1, 1..=40), entries(2, 41..=46)].concat();
