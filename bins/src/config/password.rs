@@ -7,6 +7,13 @@ use super::{ConfigError, read_text};
 /// Blank lines around the password are no part of it. Spaces on its own line are.
 pub(crate) fn read_password(path: &Path) -> Result<String, ConfigError> {
     let text = read_text(path)?;
+    // A file that was allocated but never written has only these. bcrypt takes such a password for the empty one.
+    if text.contains('\0') {
+        return Err(ConfigError::Value(format!(
+            "the password in {} has a NUL byte; write the file again, as text",
+            path.display()
+        )));
+    }
     let whole = text.trim_end_matches('\n');
     let password = if whole.contains('\n') { without_blank_lines(whole) } else { whole.to_owned() };
     if password != whole {
@@ -34,6 +41,16 @@ fn without_blank_lines(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_password_with_a_nul_byte_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for content in ["\0", "\0\0\0\0\0\0\0\0", "secret\0\0\0"] {
+            std::fs::write(&file, content).unwrap();
+            let error = read_password(file.path()).unwrap_err().to_string();
+            assert!(error.contains("NUL byte"), "{error}");
+        }
+    }
 
     #[test]
     fn blank_lines_around_a_password_are_dropped() {
