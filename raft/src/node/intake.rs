@@ -106,12 +106,16 @@ impl<S: StateMachine> EventLoop<S> {
             // The size of those entries is not known. That of the whole log in memory bounds it.
             self.window.inherit(self.raft.last_log_id().index, self.options.core.log_bytes_max);
         }
-        while self.window.waiting() > 0 {
+        while let Some(growth) = self.window.next_growth() {
+            let is_leader = self.raft.role() == RoleName::Leader;
+            if is_leader && growth == Growth::Frees && self.storage.must_freeing_wait() {
+                break;
+            }
             let window = self.update_window();
             let Some(proposal) = self.window.next(window) else { break };
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
-            let Proposal { command, growth, rewrite_disk_bytes, waiter } = proposal;
+            let Proposal { command, rewrite_disk_bytes, waiter, .. } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
             } else if growth == Growth::Grows
@@ -127,7 +131,9 @@ impl<S: StateMachine> EventLoop<S> {
             };
             match proposed {
                 Ok(id) => {
-                    if growth == Growth::Grows && window != Window::Unlimited {
+                    if growth == Growth::Frees {
+                        self.storage.appended_freeing(bytes, !self.raft.has_space_to_grow());
+                    } else if window != Window::Unlimited {
                         self.window.appended(id.index, bytes);
                     }
                     self.rooms.appended(id.index, rewrite_disk_bytes);

@@ -91,6 +91,11 @@ impl<R> WriteWindow<R> {
         self.waiting.front().map_or(0, |proposal| proposal.rewrite_disk_bytes)
     }
 
+    /// That of the oldest waiting proposal.
+    pub(super) fn next_growth(&self) -> Option<Growth> {
+        self.waiting.front().map(|proposal| proposal.growth)
+    }
+
     /// The node stops. No waiting command is in its log.
     pub(super) fn stop(&mut self) {
         while let Some(proposal) = self.next(Window::Unlimited) {

@@ -44,6 +44,8 @@ const INTERRUPTED_PER_MILLE: u32 = 600;
 const DISCARD_CALLS: u64 = 30;
 /// How many of 1,000 other runs fill the disks beside a slow follower.
 const SLOW_FOLLOWER_PER_MILLE: u32 = 30;
+/// How many of 1,000 runs with equal disks and no other program send deletes of absent keys.
+const ABSENT_KEYS_PER_MILLE: u32 = 400;
 /// The keys and values of one transaction.
 const BATCH_BYTES: usize = 2_000;
 /// A burst has this many transactions at once. Their 300 KB are more than any low limit that is drawn.
@@ -302,7 +304,7 @@ impl Filling<'_> {
         let capacity = |node: &u8| (*node, self.steps.cluster.machine(*node).disk().capacity_bytes());
         let capacities: BTreeMap<u8, Option<u64>> = self.members.iter().map(capacity).collect();
         match neighbour {
-            Neighbour::Nothing => {}
+            Neighbour::Nothing => self.delete_absent_keys(low_bytes).await,
             Neighbour::FillsAll => {
                 self.delete_beside_neighbour(self.members).await?;
                 self.insist("a small delete works after a large one", delete(KeyRange::Key("none".into())))
@@ -434,6 +436,26 @@ impl Filling<'_> {
 
     async fn pause(&self, ns: u64) -> Result<(), Failure> {
         self.steps.watch_until(self.steps.context.time.now_ns() + ns).await
+    }
+
+    /// In some runs, deletes that free nothing would fill the rest of the disks with their entries. Any of them may be refused.
+    async fn delete_absent_keys(&self, low_bytes: u64) {
+        const CLIENTS: usize = 2;
+        let context = &self.steps.context;
+        let is_plain = self.variant.is_none() && self.small_member.is_none() && !self.has_slow_follower;
+        if !is_plain || !Random::stream(context.seed, "deletes of absent keys").chance(ABSENT_KEYS_PER_MILLE)
+        {
+            return;
+        }
+        self.steps.note("a client deletes long keys that do not exist");
+        let key = [b"absent/", &self.value(BATCH_BYTES)[..]].concat();
+        let operation = delete(KeyRange::Key(key.into()));
+        for _ in 0..DISK_PER_LOW_LIMIT as usize * low_bytes as usize / 2 / BATCH_BYTES / CLIENTS {
+            let answers = join_all((0..CLIENTS).map(|_| self.client.operate(operation.clone()))).await;
+            if answers.iter().any(|answer| answer.as_ref().is_err_and(is_no_space)) {
+                return;
+            }
+        }
     }
 
     /// Value files are compressed, so repeated bytes would not fill them.

@@ -17,6 +17,9 @@ use super::spare_space::Shortage;
 /// A snapshot that a member needs is offered again and again. If none was refused for so long, it no longer needs one.
 const REFUSAL_TICKS: u32 = 500;
 
+/// While space is low, the commands between two surveys take at most this part of the low limit, and one command more.
+const FREEING_PART: u64 = 8;
+
 impl<S: StateMachine> Storage<S> {
     pub(crate) fn unreserved_bytes(&self) -> Option<u64> {
         self.space.unreserved_bytes()
@@ -57,12 +60,31 @@ impl<S: StateMachine> Storage<S> {
         self.space.measure_soon();
     }
 
+    /// The leader has appended a command that does not make the state grow.
+    pub(crate) fn appended_freeing(&mut self, bytes: u64, is_quorum_low: bool) {
+        if is_quorum_low || self.space.is_low() {
+            self.survey.freeing_bytes += bytes;
+        }
+    }
+
+    /// Whether such commands wait for the next survey, or on a nearly full disk for the end of the snapshot.
+    ///
+    /// They are admitted while writes are refused, but their entries take space too, even if they delete nothing. Only a snapshot frees
+    /// that. A burst could take the space of this snapshot before a survey begins it, and then nothing would ever be freed.
+    pub(crate) fn must_freeing_wait(&self) -> bool {
+        self.survey.freeing_bytes > self.space.low_bytes() / FREEING_PART
+            && !crate::mutant!("deletes-fill-log")
+    }
+
     /// A survey has ended. Frees what has become garbage since the last one: a reader may have ended that kept old versions, a
     /// job may fit now, or the members may need less of the log.
     pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {
         self.survey.ended();
         if self.snapshots.taking_bytes() == 0 {
             self.survey.unsurveyed_bytes = 0;
+        }
+        if self.snapshots.taking_bytes() == 0 || !self.space.is_nearly_full() {
+            self.survey.freeing_bytes = 0;
         }
         self.state_size = survey.map(|it| it.state);
         if self.machine.has_cleanup() && !crate::mutant!("cleanup-sleeps") {

@@ -16,6 +16,8 @@ pub(super) struct SurveyTimer {
     is_running: bool,
     /// The size of the entries that a follower has taken since a survey last could have begun a snapshot.
     pub(super) unsurveyed_bytes: u64,
+    /// The size of the commands that a leader has appended since then, although writes are refused.
+    pub(super) freeing_bytes: u64,
 }
 
 impl SurveyTimer {
