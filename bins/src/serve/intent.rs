@@ -7,7 +7,7 @@ use raft::datadir::RecoveryRequest;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
 use raft::supervisor::decide::BootstrapIntent;
-use raft::supervisor::{Intent, Members, RestoreBackup, SelfHealing};
+use raft::supervisor::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 
 use super::backups::{Named, newest_of_any_cluster};
 use crate::cli::{RestoredMembers, ServeArgs};
@@ -15,7 +15,7 @@ use crate::commands::snapshot::{BackupFile, restore_whole, saved_at};
 use crate::config::{ConfigError, NodeConfig};
 use crate::failure::Failure;
 
-pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failure> {
+pub(super) fn of(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Result<Intent, Failure> {
     let start = &args.start;
     let needs_healing = start.restore().is_some()
         || start.recover().is_some()
@@ -33,29 +33,44 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         _ => None,
     };
     let members = match config.name {
-        _ if config.self_healing => Members::SelfHealing(self_healing(args, config)?),
+        _ if config.self_healing => Members::SelfHealing(self_healing(args, config, is_member)?),
         Some(_) => Members::ByAddress,
         None => Members::ById,
     };
-    Ok(Intent { members, others: config.other_addresses(), left_out: args.etcd.left_out.clone(), recover })
+    Ok(Intent {
+        members,
+        others: config.other_addresses(),
+        list_file: args.etcd.has_list_file().then(|| list_reader(args)),
+        left_out: args.etcd.left_out.clone(),
+        recover,
+    })
 }
 
-fn self_healing(args: &ServeArgs, config: &NodeConfig) -> Result<SelfHealing, Failure> {
+fn self_healing(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Result<SelfHealing, Failure> {
     let (Some(name), true) = (config.name.clone(), args.etcd.has_list()) else {
         let message = "--self-healing knows members by their names, so it needs --name, and --initial-cluster or \
                        --initial-cluster-file with all members";
         return Err(ConfigError::Value(message.to_owned()).into());
     };
-    // A member does not need the list to start, but a mistake in it should show now.
-    args.etcd.listed()?;
-    let flags = args.etcd.clone();
+    match args.etcd.listed() {
+        // All members may share the file, and none needs it to serve. A flag cannot be corrected without a restart.
+        Err(error) if is_member && args.etcd.has_list_file() => {
+            tracing::warn!("{error}; this member starts, but self-healing waits until the file is corrected");
+        }
+        listed => drop(listed?),
+    }
     Ok(SelfHealing {
-        list: Arc::new(move || Ok(flags.listed().map_err(io::Error::other)?)),
+        list: list_reader(args),
         bootstrap: bootstrap(&name, args, config)?,
         cluster: args.start.cluster(),
         restore: restorer(args, config),
         name,
     })
+}
+
+fn list_reader(args: &ServeArgs) -> ReadMemberList {
+    let flags = args.etcd.clone();
+    Arc::new(move || Ok(flags.listed().map_err(io::Error::other)?))
 }
 
 fn bootstrap(name: &str, args: &ServeArgs, config: &NodeConfig) -> Result<BootstrapIntent, Failure> {

@@ -195,7 +195,10 @@ impl Service {
             has_started: Notify::new(),
             stop: Arc::default(),
         };
-        Ok((service, Intent { members, others, left_out: LeftOut::default(), recover: None }))
+        Ok((
+            service,
+            Intent { members, others, list_file: None, left_out: LeftOut::default(), recover: None },
+        ))
     }
 
     fn supervise(

@@ -177,6 +177,12 @@ pub enum PrepareError {
         /// Where a member answers.
         address: String,
     },
+    /// Its list was half-written, and it would bootstrap a cluster of itself alone.
+    #[error(
+        "--initial-cluster-file named only this member, but it has changed since, or a cluster has called. So this node forms no \
+         cluster of its own. Start it again when the file is complete"
+    )]
+    PartialList,
     /// It would be one of two clusters at the listed addresses.
     #[error(
         "the restore has named this member as the only one, but at the listed addresses a cluster works, or another member begins one. \

@@ -31,8 +31,8 @@ const REDUNDANT_VOTERS: usize = 3;
 /// Several times as long as it takes to add a listed member that runs.
 const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
 
-/// How long a list must stay the same before it ends rule 2. A half-written one may name only this member.
-const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
+/// How long a list that names only this member must stay the same before it counts. It may be half-written.
+pub(super) const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
 
 /// How many voters a member waits for. By default it waits for none, as without self-healing.
 #[derive(Debug, Default)]

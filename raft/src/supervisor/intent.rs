@@ -19,6 +19,8 @@ pub struct Intent {
     pub members: Members,
     /// The addresses for peers at which the operator expects other members.
     pub others: Vec<String>,
+    /// Reads the list again, if it is in a file. That may have been half-written when the process started.
+    pub list_file: Option<ReadMemberList>,
     /// The listed members that a restore has not named.
     pub left_out: LeftOut,
     /// Makes the member the only voter of a new cluster, unless a majority of the old one is alive.

@@ -11,11 +11,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Supervisor;
-use super::decide::{self, DiskState, ManualStart, Stage};
+use super::decide::{self, DiskState, ManualStart, NO_ID, Stage};
 use super::error::PrepareError;
+use super::growth::LONE_LIST_PATIENCE;
+use super::intent::ReadMemberList;
+use crate::blocking::run_on;
 use crate::core::{Member, NodeId};
-use crate::formation::Prober;
-use crate::node::{Environment, NodeOptions};
+use crate::formation::{ProbeResponder, Prober};
+use crate::identity::Identity;
+use crate::node::{Environment, NodeOptions, StartError};
 use crate::transport::{Found, PeerOptions};
 use crate::{address, clock, identity};
 
@@ -29,6 +33,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn settle(
     supervisor: &Supervisor,
     disk: DiskState,
+    list_file: Option<ReadMemberList>,
     options: &mut NodeOptions,
     environment: &Environment,
 ) -> Result<(), PrepareError> {
@@ -39,7 +44,7 @@ pub(super) async fn settle(
     let mut others = options.members.clone();
     let Some(own) = others.remove(&options.core.id) else { return Ok(()) };
     let others: Vec<String> = others.into_values().map(|member| member.address).collect();
-    match decide::manual_start(disk, options.join, !others.is_empty()) {
+    match decide::manual_start(disk, options.join, !others.is_empty(), list_file.is_some()) {
         ManualStart::Join => {
             (options.core.id, options.members) = ask_for_id(supervisor, &own, &others).await;
             options.members.insert(options.core.id, own);
@@ -49,9 +54,40 @@ pub(super) async fn settle(
                 return Err(PrepareError::ClusterExists { address });
             }
         }
+        ManualStart::BootstrapAfterSilence => {
+            if let Some(read_list) = list_file {
+                expect_silence(supervisor, &read_list, &options.listen, own).await?;
+            }
+        }
         ManualStart::AsConfigured => {}
     }
     Ok(())
+}
+
+/// Fails if a cluster calls, or the list gets further names, within [`LONE_LIST_PATIENCE`].
+async fn expect_silence(
+    supervisor: &Supervisor,
+    read_list: &ReadMemberList,
+    listen: &str,
+    own: Member,
+) -> Result<(), PrepareError> {
+    tracing::info!(
+        "the list names only this member, which bootstraps unless that changes or a cluster calls"
+    );
+    let identity = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
+    let responder = ProbeResponder::begin(&supervisor.prober, listen, identity, own.context)
+        .await
+        .map_err(|source| StartError::Listen { address: listen.to_owned(), source })?;
+    let deadline = supervisor.clock.now() + LONE_LIST_PATIENCE;
+    let mut is_alone = true;
+    while is_alone && supervisor.clock.now() < deadline {
+        clock::sleep(&*supervisor.clock, PAUSE).await;
+        let read_list = Arc::clone(read_list);
+        let list = run_on(&*supervisor.worker, move || read_list()).await;
+        is_alone = matches!(list, Some(Ok(list)) if list.len() == 1) && !responder.is_called();
+    }
+    responder.close(&*supervisor.clock).await;
+    if is_alone { Ok(()) } else { Err(PrepareError::PartialList) }
 }
 
 /// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.

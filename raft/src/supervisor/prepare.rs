@@ -81,7 +81,7 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
-        manual_join::settle(&supervisor, disk, options, environment).await?;
+        manual_join::settle(&supervisor, disk, intent.list_file, options, environment).await?;
     }
     Ok(supervisor)
 }

@@ -209,10 +209,12 @@ impl Processes {
                 has_list_file: it.has_list_file,
                 heals: it.heals,
             };
+            let list_file = it.has_list_file.then(|| Arc::clone(&list) as _);
             let healing = SelfHealing { name, list, bootstrap, cluster, restore };
             Intent {
                 members: if it.heals { Members::SelfHealing(healing) } else { Members::ByAddress },
                 others: others.into_values().collect(),
+                list_file,
                 left_out: if it.left_out.is_empty() { LeftOut::default() } else { named_restore.left_out() },
                 recover: it
                     .is_forced

@@ -13,6 +13,11 @@ impl EtcdArgs {
         self.initial_cluster.is_some() || self.initial_cluster_file.is_some()
     }
 
+    /// Whether the list is in a file, which can change while the process runs.
+    pub(crate) const fn has_list_file(&self) -> bool {
+        self.initial_cluster_file.is_some()
+    }
+
     /// Whether `--initial-cluster-state` says that the cluster exists.
     pub(crate) fn is_existing(&self) -> bool {
         self.initial_cluster_state == Some(ClusterState::Existing)

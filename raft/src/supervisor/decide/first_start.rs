@@ -208,16 +208,26 @@ pub(crate) enum ManualStart {
     Join,
     /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. Otherwise it bootstraps.
     BootstrapUnlessClusterAnswers,
+    /// Its file names only itself, and may be half-written. It bootstraps only if that stays so, and no cluster calls.
+    BootstrapAfterSilence,
     /// It starts with the id in its options.
     AsConfigured,
 }
 
 /// `joins`: the operator says that the cluster exists.
-pub(crate) fn manual_start(disk: DiskState, joins: bool, has_others: bool) -> ManualStart {
+pub(crate) fn manual_start(
+    disk: DiskState,
+    joins: bool,
+    has_others: bool,
+    has_list_file: bool,
+) -> ManualStart {
     match disk.stage {
         Stage::Admitted { .. } | Stage::HasRun => ManualStart::AsConfigured,
         _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
         Stage::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
+        Stage::Blank if has_list_file && !disk.has_backup && !mutant!("manual-believes-list") => {
+            ManualStart::BootstrapAfterSilence
+        }
         Stage::Blank | Stage::Announced => ManualStart::AsConfigured,
     }
 }
@@ -284,10 +294,18 @@ mod tests {
     }
 
     #[test]
+    fn a_file_with_one_name_is_not_believed_at_once() {
+        let empty = DiskState { stage: Stage::Blank, has_backup: false };
+        let starts = [true, false].map(|has_list_file| manual_start(empty, false, false, has_list_file));
+        assert_eq!(starts, [ManualStart::BootstrapAfterSilence, ManualStart::AsConfigured]);
+    }
+
+    #[test]
     fn only_a_node_without_a_cluster_asks_for_its_id_and_only_a_blank_one_is_refused() {
         for disk in all_disks() {
-            assert_eq!(manual_start(disk, true, true) == ManualStart::Join, !disk.is_member());
-            let is_probed = manual_start(disk, false, true) == ManualStart::BootstrapUnlessClusterAnswers;
+            assert_eq!(manual_start(disk, true, true, true) == ManualStart::Join, !disk.is_member());
+            let is_probed =
+                manual_start(disk, false, true, true) == ManualStart::BootstrapUnlessClusterAnswers;
             assert_eq!(is_probed, disk.stage == Stage::Blank);
         }
     }

@@ -8,6 +8,7 @@ use raft::supervisor::decide::Bootstrap;
 use raft::supervisor::next_id;
 
 use super::{Operator, PATIENCE_NS, Service, pods};
+use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
@@ -21,6 +22,11 @@ impl<S: Service> Operator<'_, S> {
         let pod = self.random.range(0..self.size);
         let Some(former) = self.pods.raft(pod).map(|raft| raft.id()) else { unreachable!("all pods vote") };
         self.wipe(&[pod]);
+        let had_list_file = self.pods.configure(pod, |it| it.has_list_file);
+        if S::HAS_FLAGS && Random::stream(self.context.seed, "a half-written file").chance(300) {
+            self.pods.configure(pod, |it| it.has_list_file = true);
+            self.pods.set_list(pod, pods::list_of_only(pod));
+        }
         self.pods.allow_exit("cluster");
         self.pods.start(pod);
         self.wait("an empty member does not bootstrap beside its cluster", || {
@@ -29,6 +35,9 @@ impl<S: Service> Operator<'_, S> {
         .await?;
 
         self.pods.stop(pod);
+        self.pods.expect_no_exit();
+        self.pods.configure(pod, |it| it.has_list_file = had_list_file);
+        self.pods.set_list(pod, pods::list(self.size));
         self.pods.configure(pod, |it| it.founding.0 = Bootstrap::Never);
         self.replace_member(former, &format!("p{pod}:peer")).await?;
         self.pods.start(pod);
