@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES};
 use super::{Api, Service};
-use crate::wire::{NodeReport, ServerReason};
+use crate::wire::{MemberRole, NodeReport, ServerReason};
 
 /// The pause before the leader is asked again how far a member has come.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -35,11 +35,12 @@ pub fn own_health(api: &Api) -> Health {
     api.service.health()
 }
 
-/// Why the next member must not be replaced yet, if this one is self-healing.
+/// Why the next member must not be replaced yet, if this one is self-healing, or gets its vote by itself.
 #[must_use]
 pub fn healing_obstacle(api: &Api) -> Option<&'static str> {
     let heals = api.service.heals.load(std::sync::atomic::Ordering::Relaxed);
-    if heals { api.monitor().role_obstacle() } else { None }
+    let is_joining = api.service.role() == Some(MemberRole::Joining);
+    if heals || is_joining { api.monitor().role_obstacle() } else { None }
 }
 
 /// The health of each member that answers within a second or an election timeout, this one included. It needs no leader, and

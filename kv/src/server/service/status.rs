@@ -93,12 +93,11 @@ impl Monitor<'_> {
         self.service.vote_obstacle().or_else(|| self.service.growth_obstacle())
     }
 
-    /// The same, except for a learner without self-healing. As in etcd, whoever has added that one waits until it is healthy, and only then
+    /// The same, except for a learner that the operator must promote. As in etcd, whoever has added that one waits until it is healthy, and only then
     /// promotes it.
     #[must_use]
     pub fn health_obstacle(self) -> Option<&'static str> {
-        let heals = self.service.heals.load(std::sync::atomic::Ordering::Relaxed);
-        self.role_obstacle().filter(|_| heals || self.is_voter())
+        self.role_obstacle().filter(|_| !self.service.awaits_promotion())
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.
@@ -191,15 +190,19 @@ impl Monitor<'_> {
 impl Api {
     /// Whether this member is a learner that neither the leader nor self-healing will promote.
     pub(crate) fn awaits_promotion(&self) -> bool {
-        let local = &self.service.local;
-        let role = local
-            .node()
-            .and_then(|node| MemberRole::of(local.options.id, &node.membership.borrow().configuration));
-        role == Some(MemberRole::Learner) && !self.service.heals.load(Ordering::Relaxed)
+        self.service.awaits_promotion()
     }
 }
 
 impl Service {
+    pub(super) fn role(&self) -> Option<MemberRole> {
+        MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
+    }
+
+    fn awaits_promotion(&self) -> bool {
+        self.role() == Some(MemberRole::Learner) && !self.heals.load(Ordering::Relaxed)
+    }
+
     /// Why this member's vote does not count fully yet.
     pub(crate) fn vote_obstacle(&self) -> Option<&'static str> {
         let membership = self.local.node().map(|node| node.membership.borrow());
