@@ -97,6 +97,16 @@ fn files_that_were_set_aside_are_named_until_they_are_deleted() {
 }
 
 #[test]
+fn members_with_data_start_although_their_list_is_empty() {
+    let mut pods = Pods::started(&["--self-healing"]);
+    pods.processes.fill_with(|| None);
+    pods.list(0);
+    (0..3).for_each(|pod| pods.start(pod, &[]));
+    pods.put("after");
+    assert!(pods.log(0).contains("lists no member"), "{}", pods.log(0));
+}
+
+#[test]
 fn a_member_that_is_added_by_hand_is_not_taken_for_silent_when_it_arrives() {
     // A newcomer has two election timeouts to start, which are 600 ticks.
     let mut pods = Pods::started(&["--self-healing", "--election-timeout=3000"]);

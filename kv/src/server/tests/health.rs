@@ -6,10 +6,11 @@ use raft::core::{Change, Configuration, Space};
 use testkit::faulty_disk::FaultyDisk;
 
 use super::*;
+use crate::client::NewMember;
 use crate::dry_run::Danger;
 use crate::internal::cluster_health::{ClusterHealth, blank_reports};
 use crate::internal::health::Obstacle;
-use crate::internal::{change_check, health_reports, own_health};
+use crate::internal::{change_check, healing_obstacle, health_reports, own_health};
 use crate::wire::{NodeReport, PeerReport};
 
 const THIRD: NodeId = NodeId(3);
@@ -107,6 +108,36 @@ fn beside_a_full_voter_only_that_one_can_be_removed() {
         let danger = Danger::NoQuorumAfter { silent: [THIRD].into() };
         assert_eq!(refused, Err(MemberChangeError::Unhealthy(danger)));
         api.cluster().change_members(vec![Change::Remove(THIRD)]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_that_gets_its_vote_by_itself_is_not_healthy_without_it() {
+    run(async {
+        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let _voters = three(&net, dir.path()).await;
+        let client = client(&net, &["client1", "client2", "client3"]);
+        let mut fourth = setup(dir.path(), 4, 4);
+        fourth.raft.join = true;
+        // Its full disk keeps it from getting the vote.
+        fourth.raft.space.low_bytes = u64::MAX / 2;
+        let joining = tokio::spawn(Node::start(fourth, environment(&net)));
+        let member =
+            NewMember { id: NodeId(4), peer: "peer4".into(), client: "client4".into(), joining: true };
+        let deadline = RealClock.now() + PATIENCE;
+        while let Err(error) = client.add_member(member.clone(), None).await {
+            assert!(RealClock.now() < deadline, "{error}");
+            clock::sleep(&RealClock, Duration::from_millis(50)).await;
+        }
+        let fourth = joining.await.unwrap().unwrap();
+        let mut membership = fourth.raft().membership();
+        membership.wait_for(|it| it.configuration.joining.contains(&NodeId(4))).await.unwrap();
+
+        let api = api(&fourth);
+        assert_eq!(
+            [api.monitor().health_obstacle(), healing_obstacle(&api)],
+            [Some("this member does not vote"); 2]
+        );
     });
 }
 
