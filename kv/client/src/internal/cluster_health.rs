@@ -197,7 +197,9 @@ impl ClusterHealth {
         }
         let mut after = match required {
             // A voter that has yet to measure its backlog may turn out to be full.
-            Writes::All => self.restrict(&self.storing(&dry_run.after), |it| !it.has(Obstacle::Unmeasured)),
+            Writes::All => self.restrict(&self.storing(&dry_run.after), |health| {
+                !health.has(Obstacle::Unmeasured) || raft::mutant!("learner-unmeasured")
+            }),
             Writes::Deletes => self.deleting(&dry_run.after),
             // The change makes nothing worse, and members with full disks must be replaceable.
             Writes::None => return None,
