@@ -152,7 +152,7 @@ impl StoreSteps<'_> {
         if is_complete {
             self.has_completed(rival);
         } else {
-            self.note(&format!("race: the event {} did not complete, and is left out", rival.name()));
+            self.note(&format!("race: the event {} did not complete, and is left out; it may need the held job, or more members", rival.name()));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Selects the events of the client that a failure names, as `call #7 at n3` or as `errand #7`.
+//! Selects the events of the client that a failure names, as `call #7 at n3`, by a leading `#7`, or as `errand #7`.
 //!
 //! An errand has the number of the planned operation that started it, but nothing else in common with it.
 
@@ -26,9 +26,10 @@ impl Calls {
 
     /// The call, its answer, and how its node forwarded requests between the two.
     fn of_call(detail: &str, before: Before<'_>) -> Option<Self> {
-        let number = number_after(detail, "call #")?;
-        let node = node_after(detail, &format!("#{number} at n"))?;
+        let number = number_after(detail, if detail.starts_with('#') { "#" } else { "call #" })?;
         let invoked = before.0.iter().rposition(|it| it.fact == Fact::Invoke { number })?;
+        let node = node_after(detail, &format!("#{number} at n"))
+            .or_else(|| node_after(&before.0[invoked].text, &format!("#{number} to n")))?;
         let returned =
             before.0.iter().rposition(|it| matches!(it.fact, Fact::Return { number: n, .. } if n == number));
         let until_answer = Before(&before.0[..returned.unwrap_or(before.0.len())]);

@@ -68,6 +68,7 @@ impl<S: Service> Operator<'_, S> {
             } else {
                 return Ok(());
             };
+            self.pods.note(&format!("the operator asks the leader for {change:?}"));
             let _ =
                 timeout(&self.pods.clock(), Duration::from_secs(2), leader.change_membership(vec![change]))
                     .await;

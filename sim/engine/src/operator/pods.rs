@@ -444,9 +444,14 @@ impl<S: Service> Pods<S> {
             return;
         }
         self.note(&format!(
-            "p{pod} starts{}{}",
+            "p{pod} starts{}{}{}",
             if state.pods[pod].heals { "" } else { " without self-healing" },
-            if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" }
+            if state.pods[pod].is_forced { " with --force-new-cluster" } else { "" },
+            match state.pods[pod].founding.0 {
+                Bootstrap::Never => ", and must not bootstrap",
+                Bootstrap::Restore => ", and is set to restore",
+                _ => "",
+            }
         ));
         self.network.boot(pod);
         let process = probes::other_process(&self.context, pod, name(pod));

@@ -182,7 +182,7 @@ impl Simulation {
             if is_complete {
                 self.has_completed(rival);
             } else {
-                self.note(&format!("race: the event {} did not complete, and is left out", rival.name()));
+                self.note(&format!("race: the event {} did not complete, and is left out; it may need the held job, or more members", rival.name()));
             }
             self.check_safety()?;
         }

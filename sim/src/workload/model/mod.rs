@@ -133,7 +133,7 @@ impl Model {
         });
         let mut lines: Vec<_> = differences.collect();
         if lines.is_empty() {
-            lines.push("the keys, history, users and alarms of all nodes equal the model's. It cannot see their sessions, leases and times".to_owned());
+            lines.push("the keys, history, users and alarms of all running nodes equal the model's. It cannot see their sessions, leases and times".to_owned());
             for (node, reader) in self.readers() {
                 let Ok(stats) = reader.stats() else { continue };
                 lines.push(format!(

@@ -43,6 +43,9 @@ pub fn run(arguments: &Arguments) -> Ended {
     let seeds = arguments.seeds.clone().into_iter().flatten().map(SeedOrPlan::Seed);
     for source in arguments.run.clone().into_iter().chain(seeds) {
         let run = Run { source, options: arguments.options };
+        if matches!(run.source, SeedOrPlan::Plan(_)) {
+            run.checked_plan()?;
+        }
         let shown = run.to_command_line().join(" ");
         let ends = run_twice(&run, arguments.timeout);
         let is_unknown = |end: &&End| matches!(end.outcome, Outcome::Hang | Outcome::Harness);

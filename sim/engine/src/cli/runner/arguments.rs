@@ -138,6 +138,8 @@ impl Processes {
 
 /// Parses a number of seconds.
 pub fn parse_seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
+    // An empty variable counts as not set.
+    let text = if text.is_empty() { TIMEOUT_SECONDS } else { text };
     text.parse().map(Duration::from_secs)
 }
 
