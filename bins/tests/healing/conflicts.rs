@@ -332,6 +332,18 @@ fn the_list_of_another_cluster_stops_nobody() {
 }
 
 #[test]
+fn a_lone_founder_starts_with_the_list_of_another_cluster() {
+    let (mut pods, other) = (Pods::started(&["--self-healing"]), Pods::started(&["--self-healing"]));
+    pods.processes.fill_with(|| None);
+    pods.start(0, &["--force-new-cluster"]);
+    pods.put("before");
+    pods.processes[0] = None;
+    std::fs::copy(other.dir.path().join("list"), pods.dir.path().join("list")).unwrap();
+    pods.start(0, &[]);
+    pods.put("after");
+}
+
+#[test]
 fn a_request_to_recover_that_is_older_than_the_disk_does_nothing() {
     let mut pods = Pods::started(&["--self-healing"]);
     let (cluster, former) = (pods.cluster(0), pods.member(0));

@@ -91,6 +91,8 @@ const PANICKED: &str = "a thread of the supervisor has panicked";
 /// What all members that one process runs, one after the other, have in common.
 pub(crate) struct Supervisor {
     name: String,
+    /// Where its own settings say that it is reached; empty if only the list says that.
+    advertised: String,
     naming: Naming,
     list: ReadMemberList,
     dir: Arc<dyn MemberDir>,
@@ -125,6 +127,11 @@ impl Supervisor {
         let Environment { clock, net, blocking, .. } = environment.clone();
         Self {
             name: start.name.clone(),
+            advertised: options
+                .members
+                .get(&options.core.id)
+                .map(|it| it.address.clone())
+                .unwrap_or_default(),
             life_cycle: Mutex::new(LifeCycle::new(start)),
             naming,
             list,

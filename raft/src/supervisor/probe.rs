@@ -9,7 +9,9 @@ use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{Bootstrap, List, LocalState, MemberState, Phase, ProbedPeer, Step, View};
+use super::decide::{
+    Bootstrap, List, LocalState, MemberState, Phase, ProbedPeer, Step, View, is_foreign_at_start,
+};
 use super::{PANICKED, Supervisor, at};
 use crate::address::overlap;
 use crate::blocking::run_on;
@@ -69,7 +71,9 @@ impl Supervisor {
                     peer.may_have_backup = !self.prober.lacks_backup(&peer.address).await;
                 }
             }
-            Ok(View::new(own, list, peers))
+            let mut view = View::new(own, list, peers);
+            view.is_list_foreign = phase == Phase::Starting && is_foreign_at_start(&view, &self.advertised);
+            Ok(view)
         })
     }
 

@@ -76,6 +76,7 @@ pub(crate) use recovery_request::{
 };
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
+pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use twins::{Twin, TwinVerdict, start_beside, twin_in_the_cluster};
 pub use view::{

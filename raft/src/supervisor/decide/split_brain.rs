@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Cause, Conflict, MemberState, ProbedPeer, StartOptions, View};
+use super::{Cause, Conflict, LocalState, MemberState, ProbedPeer, StartOptions, View};
+use crate::address::overlap;
 use crate::lineage::{fences, supersedes};
 use crate::mutant;
 
@@ -71,6 +72,16 @@ fn may_share_clients(cluster: u128, own: &MemberState, view: &View, options: &St
     } else {
         !own.has_run || supersedes(own.cluster, cluster) || supersedes(cluster, own.cluster)
     }
+}
+
+/// A member that starts does not know its configuration yet. Its list is that of another cluster if it lacks the address that the member
+/// `advertised`, and no listed node belongs to its cluster or to a relative. The member checks that again once it runs.
+pub(crate) fn is_foreign_at_start(view: &View, advertised: &str) -> bool {
+    let LocalState::Member(own) = &view.own else { return false };
+    let is_listed = advertised.is_empty() || view.list.values().any(|listed| overlap(listed, advertised));
+    let is_related =
+        |other| other == own.cluster || supersedes(own.cluster, other) || supersedes(other, own.cluster);
+    own.has_run && !is_listed && !view.sights.iter().filter_map(|peer| peer.cluster).any(is_related)
 }
 
 /// How many nodes count for the member's own cluster. That is at least a majority of its voters, or one stray node could stop a

@@ -85,7 +85,8 @@ pub struct View {
     pub sights: Vec<ProbedPeer>,
     /// Whether a member of some cluster has tried to reach a member at its address.
     pub is_called: bool,
-    /// Whether the member runs, and the list has the address of none of its cluster's members.
+    /// Whether the list seems to be that of another cluster. While the member runs, that means that it has the address of none of
+    /// its cluster's members.
     pub(crate) is_list_foreign: bool,
 }
 
