@@ -142,7 +142,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
         if changes.is_empty() {
             changes = situation.removals();
         }
-        if changes.is_empty() {
+        if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
             changes = self.admissions(&situation).await;
         }
         if changes.is_empty() {
@@ -156,6 +156,16 @@ impl<R: Send + 'static> Rounds<'_, R> {
             Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
         }
+    }
+
+    /// Whether an unlisted voter has fallen silent, and is about to be removed. A new member waits for that: as a further voter beside a
+    /// dead one, it would be ready although no member may fail.
+    fn is_removal_near(&self, now: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
+        let quiet =
+            status.peers.iter().filter(|peer| peer.silent_ticks > self.supervisor.election_timeout_ticks / 4);
+        let silent = quiet.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
+        let soon = Situation { silent, caught_up: now.caught_up.clone(), ..*now };
+        !soon.removals().is_empty()
     }
 
     /// A member has caught up if it has the entries up to `committed`.

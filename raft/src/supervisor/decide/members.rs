@@ -86,11 +86,29 @@ impl Situation<'_> {
             };
             let gone: Vec<NodeId> = ids.filter(is_gone).collect();
             let promoted = successor
+                .or_else(|| gone.iter().find_map(|id| self.renamed_successor(*id)))
                 .filter(|id| !self.configuration.voters.contains(id))
                 .filter(|_| gone.iter().any(|id| self.is_to_vote(*id)));
             changes.extend(gone.into_iter().map(Change::Remove).chain(promoted.map(Change::Promote)));
         }
         changes
+    }
+
+    /// The member that has caught up at the address of `former`, under another name.
+    fn renamed_successor(&self, former: NodeId) -> Option<NodeId> {
+        let address = &self.configuration.nodes.get(&former)?.address;
+        let is_there =
+            |id: &NodeId| self.configuration.nodes.get(id).is_some_and(|it| overlap(&it.address, address));
+        self.caught_up.iter().copied().find(is_there)
+    }
+
+    /// Whether a voter that is no longer listed has this address.
+    fn has_unlisted_voter_at(&self, address: &str) -> bool {
+        let mut voters = self.configuration.voters.iter().filter_map(|id| self.configuration.nodes.get(id));
+        voters.any(|voter| {
+            let name = self.name_of(voter);
+            overlap(&voter.address, address) && !name.is_empty() && !self.list.contains_key(&name)
+        })
     }
 
     /// A wrong list must not cost a member its place while it merely restarts. A list is doubtful in two cases:
@@ -146,9 +164,12 @@ impl Situation<'_> {
         }
         let (voters, learners): (Vec<NodeId>, Vec<NodeId>) =
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
-        // The successor of a voter gets its vote from `removals`, in one step with the removal.
-        let promotes_itself =
-            voters.is_empty() && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
+        // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
+        // it would be ready although no member may fail.
+        let is_renamed = self.has_unlisted_voter_at(address) && !crate::mutant!("renamed-votes-beside-dead");
+        let promotes_itself = voters.is_empty()
+            && !is_renamed
+            && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
         let context = (self.naming.write)(name);
         let added = Change::AddLearner {
             id,
@@ -310,6 +331,20 @@ mod tests {
         for (members, silent, expected) in cases {
             assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
         }
+    }
+
+    #[test]
+    fn a_successor_with_another_name_takes_over_the_vote_at_its_address() {
+        let renamed = |members| {
+            let mut configuration = configuration(members);
+            configuration.nodes.values_mut().for_each(|member| member.address.make_ascii_lowercase());
+            configuration
+        };
+        assert_eq!(admit(&renamed("1a 2b 3C"), &[3], &waiting()), "add 9?");
+        assert_eq!(
+            text(judge(&renamed("1a 2b 3C 4c?"), &[3], &[], |it| it.removals())),
+            "remove 3, promote 4"
+        );
     }
 
     #[test]
