@@ -46,6 +46,7 @@ pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
         datadir::HISTORY,
         datadir::HISTORY_COPY,
         datadir::IDENTITY,
+        datadir::BALLAST,
     ];
     let mut paths = Vec::from(names.map(|name| dir.join(name)));
     while let Some(path) = paths.pop() {
@@ -81,7 +82,7 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
 /// Adds a file that this user may not use to the reason why a member has ended. One run as root leaves such files.
 pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
     // Nobody must be told to take over a directory that was only named by mistake.
-    if !dir.join(datadir::IDENTITY).exists() {
+    if !dir.join(datadir::IDENTITY).exists() && !dir.join(datadir::RESTORE).exists() {
         return failure;
     }
     match expect_readable(dir).and_then(|()| expect_writable(dir)) {

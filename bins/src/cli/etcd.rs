@@ -234,7 +234,9 @@ pub(crate) fn as_for_etcd(
     for (variable, value) in variables {
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
         let flag = name.to_lowercase().replace('_', "-");
-        if !value.is_empty() && flags.contains(&flag) && !is_given(&args, &flag) {
+        // etcd does not have this one, but images of etcd do. Ignoring it would leave the keys open to everybody.
+        let is_known = flags.contains(&flag) || flag == "root-password-file";
+        if !value.is_empty() && is_known && !is_given(&args, &flag) {
             args.push(format!("--{flag}={value}").into());
         }
     }
@@ -273,6 +275,14 @@ impl EtcdArgs {
         }
         for key in &self.unknown_keys {
             tracing::warn!("the key `{key}` of the configuration file is unknown; it is ignored, as in etcd");
+        }
+        for flag in ["backup-dir", "backup-interval", "backup-keep", "cluster-id", "guard-backups"] {
+            let variable = format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
+            if std::env::var_os(&variable).is_some_and(|value| !value.is_empty()) {
+                tracing::warn!(
+                    "{variable} is ignored, because it may be meant for another program; use --{flag}"
+                );
+            }
         }
         for (flag, reason) in &self.without_effect.0 {
             tracing::warn!("--{flag} is accepted but has no effect: {reason}");

@@ -57,6 +57,8 @@ pub(crate) fn throttled(show: impl Fn(fmt::Arguments<'_>)) -> impl FnMut(fmt::Ar
 pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
     let found = std::fs::metadata(dir);
     found.map_err(|error| Failure::NotDone(format!("{}: {error}; check the path", dir.display())))?;
+    // Without memory or permission, intact files would look damaged.
+    crate::config::check_address_space()?;
     crate::owner::expect_readable(dir)?;
     crate::owner::create_lock_for_owner(dir);
     Ok(())

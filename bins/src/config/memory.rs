@@ -94,10 +94,10 @@ pub(super) fn available_bytes() -> u64 {
     limits_below(Path::new("/")).into_iter().chain(address_space).min().unwrap_or(u64::MAX)
 }
 
-pub(super) fn check_address_space() -> Result<(), ConfigError> {
+pub(crate) fn check_address_space() -> Result<(), ConfigError> {
     match getrlimit(Resource::As).current {
         Some(bytes @ ..ADDRESS_SPACE_BYTES_MIN) => Err(ConfigError::Value(format!(
-            "the address space is limited to {} MiB (`ulimit -v`, LimitAS=), which is too little for a node; give it {} MiB or more",
+            "the address space is limited to {} MiB (`ulimit -v`, LimitAS=), which is too little; give it {} MiB or more",
             bytes / MIB,
             ADDRESS_SPACE_BYTES_MIN / MIB
         ))),

@@ -25,6 +25,9 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Resu
         let message = "--restore, --recover, --guard-backups and --cluster-id need --self-healing and --name";
         return Err(Failure::NotDone(message.to_owned()));
     }
+    if start.guards_backups() && config.backups.is_none() {
+        tracing::warn!("--guard-backups has no effect without --backup-dir");
+    }
     let recover = match start.recover() {
         _ if args.etcd.force_new_cluster == Some(true) => Some(RecoveryRequest::Forced),
         Some(request) if Some(&request.name) == config.name.as_ref() => {

@@ -226,11 +226,12 @@ fn variables_stand_for_flags_that_are_not_given() {
         ("ETCD_ID", "7"),
         ("ETCD_CONFIG", "/etc/etcd.conf"),
         ("HOME", "/"),
+        ("ETCD_ROOT_PASSWORD_FILE", "/p"),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let args = ["raftkv", "serve", "--name=given"].map(OsString::from).to_vec();
     let args = as_for_etcd(args, variables.into_iter(), command);
-    assert_eq!(args[3..], ["--listen-client-urls=http://h:1", "--data-dir=/d"]);
+    assert_eq!(args[3..], ["--listen-client-urls=http://h:1", "--data-dir=/d", "--root-password-file=/p"]);
 }
 
 #[test]
