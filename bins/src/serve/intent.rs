@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use raft::datadir::RecoveryRequest;
+use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
 use raft::supervisor::decide::BootstrapIntent;
@@ -15,7 +16,7 @@ use crate::commands::snapshot::{BackupFile, restore_whole, saved_at};
 use crate::config::{ConfigError, NodeConfig};
 use crate::failure::Failure;
 
-pub(super) fn of(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Result<Intent, Failure> {
+pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failure> {
     let start = &args.start;
     let needs_healing = start.restore().is_some()
         || start.recover().is_some()
@@ -36,7 +37,9 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Resu
         _ => None,
     };
     let members = match config.name {
-        _ if config.self_healing => Members::SelfHealing(self_healing(args, config, is_member)?),
+        _ if config.self_healing => {
+            Members::SelfHealing(self_healing(args, config, recover.is_none() && is_ordinary_member(config))?)
+        }
         Some(_) => Members::ByAddress,
         None => Members::ById,
     };
@@ -49,7 +52,11 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Resu
     })
 }
 
-fn self_healing(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Result<SelfHealing, Failure> {
+fn self_healing(
+    args: &ServeArgs,
+    config: &NodeConfig,
+    can_do_without_list: bool,
+) -> Result<SelfHealing, Failure> {
     let (Some(name), true) = (config.name.clone(), args.etcd.has_list()) else {
         let message = "--self-healing knows members by their names, so it needs --name, and --initial-cluster or \
                        --initial-cluster-file with all members";
@@ -57,7 +64,7 @@ fn self_healing(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Resul
     };
     match args.etcd.listed() {
         // All members may share the file, and none needs it to serve. A flag cannot be corrected without a restart.
-        Err(error) if is_member && args.etcd.has_list_file() => {
+        Err(error) if can_do_without_list && args.etcd.has_list_file() => {
             tracing::warn!("{error}; this member starts, but self-healing waits until the file is corrected");
         }
         listed => drop(listed?),
@@ -69,6 +76,13 @@ fn self_healing(args: &ServeArgs, config: &NodeConfig, is_member: bool) -> Resul
         restore: restorer(args, config),
         name,
     })
+}
+
+/// One that has begun its cluster alone may be the only voter. Without its list, it could not look for a second cluster before it serves.
+fn is_ordinary_member(config: &NodeConfig) -> bool {
+    let Ok(Some(identity)) = raft::identity::load(&RealDisk, &config.data_dir) else { return false };
+    identity.log_created
+        && identity.cluster.is_some_and(|record| !record.members.keys().eq([&identity.member]))
 }
 
 fn list_reader(args: &ServeArgs) -> ReadMemberList {

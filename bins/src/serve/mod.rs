@@ -316,7 +316,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
     let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
-    let intent = intent::of(&args, &config, member.is_some())?;
+    let intent = intent::of(&args, &config)?;
     if intent.recover.is_none() && member.is_none() {
         intent::expect_restored_members(&config)?;
     }

@@ -38,6 +38,9 @@ pub trait Leader: Sync {
     fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>>;
 }
 
+/// A member that has been silent for this part of an election timeout may be dead.
+const SUSPECT_DIVISOR: u32 = 4;
+
 /// An id above all that were ever used.
 #[must_use]
 pub fn next_id(configuration: &Configuration) -> NodeId {
@@ -158,14 +161,14 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
     }
 
-    /// Whether an unlisted voter has fallen silent, and is about to be removed. A new member waits for that: as a further voter beside a
-    /// dead one, it would be ready although no member may fail.
-    fn is_removal_near(&self, now: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
-        let quiet =
-            status.peers.iter().filter(|peer| peer.silent_ticks > self.supervisor.election_timeout_ticks / 4);
-        let silent = quiet.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
-        let soon = Situation { silent, caught_up: now.caught_up.clone(), ..*now };
-        !soon.removals().is_empty()
+    /// Whether a member that has just fallen silent is removed if it stays so. Admissions wait for that: as a further voter beside a
+    /// dead one, a new member would be ready although none may fail.
+    fn is_removal_near(&self, current: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
+        let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
+        let suspects = status.peers.iter().filter(|peer| peer.silent_ticks > suspect_ticks);
+        let silent = suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
+        let after_timeout = Situation { silent, caught_up: current.caught_up.clone(), ..*current };
+        !after_timeout.removals().is_empty()
     }
 
     /// A member has caught up if it has the entries up to `committed`.

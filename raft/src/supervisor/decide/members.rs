@@ -78,6 +78,11 @@ impl Situation<'_> {
             if successor.is_none() && is_listed && !crate::mutant!("heal-removes-listed") {
                 continue;
             }
+            // The list may lack this name only for a moment. A successor that is still catching up would then never get the vote.
+            let is_arriving = |id: NodeId| !self.is_to_vote(id) && !self.silent.contains(&id);
+            if successor.is_none() && !is_listed && members.iter().any(|(id, _)| is_arriving(*id)) {
+                continue;
+            }
             let is_gone = |id: &NodeId| {
                 let is_silent =
                     self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"));
@@ -237,7 +242,7 @@ mod tests {
 
     #[test]
     fn only_silent_members_with_a_successor_or_without_a_listed_name_are_removed() {
-        let cases: [(&str, &[u64], &[u64], &str); 9] = [
+        let cases: [(&str, &[u64], &[u64], &str); 10] = [
             ("1a 2b 3c", &[3], &[], ""),
             ("1a 2b 3c 4c?", &[3], &[4], ""),
             ("1a 2b 3c 4c?", &[3], &[], "remove 3, promote 4"),
@@ -248,6 +253,7 @@ mod tests {
             ("1a 2b 3c 4d 5e", &[4, 5], &[], "remove 4, remove 5"),
             ("1a 2b 3c 4d 5e", &[5], &[], "remove 5"),
             ("1a 2b 3c 4", &[4], &[], ""),
+            ("1a 2b 3d 4d?", &[3], &[4], ""),
         ];
         for (members, silent, behind, expected) in cases {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
