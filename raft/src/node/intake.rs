@@ -108,7 +108,7 @@ impl<S: StateMachine> EventLoop<S> {
         }
         while let Some(growth) = self.window.next_growth() {
             let is_leader = self.raft.role() == RoleName::Leader;
-            if is_leader && growth == Growth::Frees && self.storage.must_freeing_wait() {
+            if is_leader && growth == Growth::Frees && self.storage.is_low_space_budget_spent() {
                 break;
             }
             let window = self.update_window();
@@ -132,7 +132,7 @@ impl<S: StateMachine> EventLoop<S> {
             match proposed {
                 Ok(id) => {
                     if growth == Growth::Frees {
-                        self.storage.appended_freeing(bytes, !self.raft.has_space_to_grow());
+                        self.storage.record_low_space_command(bytes, !self.raft.has_space_to_grow());
                     } else if window != Window::Unlimited {
                         self.window.appended(id.index, bytes);
                     }

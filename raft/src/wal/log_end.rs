@@ -41,10 +41,10 @@ impl EndWitnesses {
     /// - No record fits after the last one, although the file is shorter than a segment.
     pub(super) fn refuse_cut_file(self, reach: &Reach, segment: &[u8], path: &Path) -> Result<(), WalError> {
         let file_bytes = segment.len() as u64;
-        let may_be_full = reach.end + RECORD_BYTES > file_bytes && file_bytes >= self.segment_bytes;
-        let is_cut = reach.proof.end > file_bytes
-            && !may_be_full
-            && !is_terminated(segment, reach.salt, reach.end, u64::MAX);
+        let next_record_overruns = reach.proof.end > file_bytes;
+        let is_full_segment = reach.end + RECORD_BYTES > file_bytes && file_bytes >= self.segment_bytes;
+        let has_terminator = is_terminated(segment, reach.salt, reach.end, u64::MAX);
+        let is_cut = next_record_overruns && !is_full_segment && !has_terminator;
         if is_cut && !mutant!("cut-copy-opens") {
             let reason = "the end of the log is truncated, so term and vote are lost".to_owned();
             return Err(WalError::Corrupt { path: path.to_owned(), offset: file_bytes, reason });

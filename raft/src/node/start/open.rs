@@ -219,7 +219,8 @@ fn complete_history<S: StateMachine>(opened: &Opened<S>) {
     let log = &opened.recovered;
     let last = opened.wal.stats().last.index;
     let mut reader = opened.wal.reader();
-    if opened.history.is_empty() && log.start.index > Index::ZERO {
+    // The first start after a restore has applied nothing beyond the start of its log.
+    if opened.history.is_empty() && Index::ZERO < log.start.index && log.start.index < applied.index {
         tracing::warn!(
             "this member has no intact file `history`, so it can compare its history with those of the others only after entry {}",
             log.start.index

@@ -61,17 +61,17 @@ impl<S: StateMachine> Storage<S> {
     }
 
     /// The leader has appended a command that does not make the state grow.
-    pub(crate) fn appended_freeing(&mut self, bytes: u64, is_quorum_low: bool) {
+    pub(crate) fn record_low_space_command(&mut self, bytes: u64, is_quorum_low: bool) {
         if is_quorum_low || self.space.is_low() {
             self.survey.freeing_bytes += bytes;
         }
     }
 
-    /// Whether such commands wait for the next survey, or on a nearly full disk for the end of the snapshot.
+    /// Whether deletes and the like wait for the next survey, or on a nearly full disk for the end of the snapshot.
     ///
     /// They are admitted while writes are refused, but their entries take space too, even if they delete nothing. Only a snapshot frees
     /// that. A burst could take the space of this snapshot before a survey begins it, and then nothing would ever be freed.
-    pub(crate) fn must_freeing_wait(&self) -> bool {
+    pub(crate) fn is_low_space_budget_spent(&self) -> bool {
         self.survey.freeing_bytes > self.space.low_bytes() / FREEING_PART
             && !crate::mutant!("deletes-fill-log")
     }
