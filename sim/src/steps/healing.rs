@@ -233,7 +233,7 @@ impl Processes {
             None => {
                 options.members = (1..).map(NodeId).zip(it.list.values().map(Member::at)).collect();
                 options.members.retain(|id, _| !it.left_out.contains(&(id.0 as usize - 1)));
-                options.core.id = NodeId(pod as u64 + 1);
+                options.core.id = NodeId(if it.list.len() == 1 { 1 } else { pod as u64 + 1 });
                 options.join = it.founding.0 == Bootstrap::Never;
             }
         });

@@ -26,8 +26,11 @@ const ALARMS: &str = "an alarm stops writes until it is cleared";
 
 const DISCONNECTED: &str = "does not reach all other voters that run";
 const FULL: &str = "has too little disk space for writes";
-const DAMAGED: [&str; 3] =
-    ["has lost entries of its log", "waits for the repair of a value", "repairs damaged values"];
+const DAMAGED: [&str; 3] = [
+    "has lost entries of its log",
+    "waits for the repair of a value, or for the disk space to record a new cluster version",
+    "repairs damaged values",
+];
 const STALLED: &str = "waits for its disk to finish a write";
 /// Members are connected again, and have measured their disks, this long after a fault.
 const AFTERMATH_NS_MAX: u64 = 3 * SECOND;
