@@ -20,7 +20,7 @@ impl Pods {
                 if self.processes[pod].as_mut().unwrap().child.try_wait().unwrap().is_some() {
                     return self.refusal(pod);
                 }
-                std::thread::sleep(std::time::Duration::from_millis(100));
+                run(sleep_ms(100));
             }
             self.processes[pod] = None;
         }
@@ -335,12 +335,13 @@ fn the_list_of_another_cluster_stops_nobody() {
 fn a_lone_founder_starts_with_the_list_of_another_cluster() {
     let (mut pods, other) = (Pods::started(&["--self-healing"]), Pods::started(&["--self-healing"]));
     pods.processes.fill_with(|| None);
+    let is_written = |pods: &Pods| (code(&pods.raftkv(&["put", "k", "v"])) == 0).then_some(());
     pods.start(0, &["--force-new-cluster"]);
-    pods.put("before");
+    pods.wait("it has recovered", || is_written(&pods));
     pods.processes[0] = None;
     std::fs::copy(other.dir.path().join("list"), pods.dir.path().join("list")).unwrap();
     pods.start(0, &[]);
-    pods.put("after");
+    pods.wait("it serves", || is_written(&pods));
 }
 
 #[test]

@@ -52,8 +52,14 @@ fn no_backup_is_restored_beside_a_member_that_has_seen_a_cluster() {
     let mut pods = Pods::started(&["--self-healing"]);
     let restore = pods.restore_option();
     (1..3).for_each(|pod| pods.wipe(pod));
-    (1..3).for_each(|pod| pods.start(pod, &[&restore]));
-    (1..3).for_each(|pod| pods.wait_for_log(pod, "the cluster exists"));
+    for pod in 1..3 {
+        // A slow founder has logged the same at its first start.
+        let since = pods.log(pod).len();
+        pods.start(pod, &[&restore]);
+        pods.wait("it sees the cluster", || {
+            pods.log(pod)[since..].contains("the cluster exists").then_some(())
+        });
+    }
     pods.wipe(0);
     pods.start(0, &[&restore]);
     pods.wait_for_log(0, "has seen one since it started");

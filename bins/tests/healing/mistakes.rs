@@ -102,7 +102,7 @@ fn members_with_data_start_although_their_list_is_empty() {
     pods.processes.fill_with(|| None);
     pods.list(0);
     (0..3).for_each(|pod| pods.start(pod, &[]));
-    pods.put("after");
+    pods.wait("they serve", || (code(&pods.raftkv(&["put", "k", "v"])) == 0).then_some(()));
     assert!(pods.log(0).contains("lists no member"), "{}", pods.log(0));
 }
 

@@ -22,8 +22,12 @@ fn of_two_clusters_status_shows_the_larger_and_leaves_a_tie_to_a_person() {
     pods.wipe(2);
     let alone = format!("m2={}\n", pods.peer_url(2));
     std::fs::write(pods.dir.path().join("alone"), alone).unwrap();
+    // It bootstraps only if no cluster calls.
+    pods.processes.fill_with(|| None);
     pods.start(2, &["--initial-cluster-file=alone"]);
-    pods.wait("both work", || [0, 2].iter().all(|pod| pods.page(*pod, "/readyz").0 == 200).then_some(()));
+    pods.wait("it has bootstrapped", || (pods.page(2, "/readyz").0 == 200).then_some(()));
+    (0..2).for_each(|pod| pods.start(pod, &[]));
+    pods.wait("both work", || (0..3).all(|pod| pods.page(pod, "/readyz").0 == 200).then_some(()));
     let ([large, small], stray) = ([0, 2].map(|pod| ClusterId(pods.cluster(pod))), &pods.endpoints()[2]);
     for order in [&[0, 1, 2][..], &[2, 1, 0], &[2, 0], &[1]].repeat(3) {
         let text = pods.status_at(order);
