@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::common::{code, now, patient, raftkv, run, stderr, stdout};
 use kv::command::{CommandBody, Refusal, Response};
 use kv::wire::{
-    Answer, ClientHello, FRAME_BYTES_MAX, FrameStream, LeaseReport, Membership, NodeReport, Outcome,
-    PeerReport, Reply, Request, RequestBody, ServerHello, ServerReason,
+    Answer, ClientHello, FrameStream, LeaseReport, Membership, NodeReport, Outcome, PeerReport, Reply,
+    Request, RequestBody, ServerHello, ServerReason,
 };
 use raft::clock::Monotonic;
 use raft::core::{Change, Configuration, Member, NodeId, RoleName};
@@ -195,7 +195,8 @@ async fn serve(node: Arc<Mutex<ScriptedNode>>, tell_address: std::sync::mpsc::Se
         let (stream, _) = listener.accept().await.unwrap();
         let node = Arc::clone(&node);
         tokio::spawn(async move {
-            let mut frames = FrameStream::new(stream, FRAME_BYTES_MAX);
+            // The first bytes of a call over gRPC exceed this, so that connection is closed.
+            let mut frames = FrameStream::new(stream, 1 << 20);
             let Ok(Some(hello)) = frames.receive::<ClientHello>().await else { return };
             frames.push(&ServerHello::answer(&hello, NodeId(1), 100_000)).unwrap();
             while frames.send().await.is_ok() {
