@@ -51,37 +51,43 @@ fn an_idle_cluster_frees_its_snapshots_and_logs() {
     delete_and_expect(&cluster, "", revision, 20 * MIB);
 }
 
-#[test]
-fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
-    if !in_a_namespace("space::the_log_for_an_absent_member_is_freed_when_it_has_caught_up") {
-        return;
-    }
-    assert!((0..5).any(|_| try_to_free_an_idle_log()), "the log was never kept, or the members never idle");
-}
-
-/// Fails unless the space comes back. Returns `false` if that shows nothing about idle members: an election, for example, adds an entry,
-/// and the checkpoint after it frees the log too.
-fn try_to_free_an_idle_log() -> bool {
+/// Members 1 and 2 have no keys, but keep 40 MiB of log for member 3, which is down.
+fn with_log_for_an_absent_member() -> Cluster {
     let mut cluster = with_defaults_on_disks_of(LARGE);
     put_noise(&cluster, NOISE_BYTES, || {});
     cluster.kill(3);
     let (revision, client) = (put_noise(&cluster, 40 * MIB, || {}), cluster.client(2));
     run(client.delete(KeyRange::Prefix("".into()), false)).unwrap();
     run(client.compact(revision + 1)).unwrap();
-    // The last checkpoint and the last snapshot come before the member returns, so neither can free the log.
     (1..=2).for_each(|id| cluster.take_snapshot(id));
-    run(sleep_ms(12_000));
-    let before = cluster.node_status(1).unwrap();
-    cluster.start(3);
-    for id in 1..=3 {
-        run(eventually(&format!("node {id} frees its space"), || async {
-            used_bytes(&cluster, id) <= 20 * MIB
-        }));
+    cluster
+}
+
+fn expect_log_freed(cluster: &Cluster, id: usize) {
+    run(eventually(&format!("node {id} frees its space"), || async { used_bytes(cluster, id) <= 20 * MIB }));
+}
+
+#[test]
+fn the_log_for_an_absent_member_is_freed_when_it_has_caught_up() {
+    if !in_a_namespace("space::the_log_for_an_absent_member_is_freed_when_it_has_caught_up") {
+        return;
     }
-    let after = cluster.node_status(1).unwrap();
-    println!("before: {before}\nafter: {after}");
-    let was_kept = before["log_bytes"].as_u64().unwrap() > 20 * MIB;
-    was_kept && ["checkpoint", "snapshot", "snapshot_bytes"].iter().all(|field| before[field] == after[field])
+    let mut cluster = with_log_for_an_absent_member();
+    run(sleep_ms(12_000));
+    cluster.start(3);
+    (1..=3).for_each(|id| expect_log_freed(&cluster, id));
+}
+
+/// Unlike a member that returns, this adds no entry. So no checkpoint follows that would free the log anyway.
+#[test]
+fn idle_members_free_the_log_for_a_member_that_stays_absent() {
+    if !in_a_namespace("space::idle_members_free_the_log_for_a_member_that_stays_absent") {
+        return;
+    }
+    let cluster = with_log_for_an_absent_member();
+    // Half of `keep_log_seconds`.
+    run(sleep_ms(30_000));
+    (1..=2).for_each(|id| expect_log_freed(&cluster, id));
 }
 
 #[test]
