@@ -38,7 +38,8 @@ const BATCH_BYTES: usize = 64 << 20;
 
 /// Runs until the member stops. Verifies `bytes_per_second`, or with 0 only files that are suspected.
 pub(crate) async fn run(local: Weak<Local>, dir: Arc<ValueDir>, bytes_per_second: u64) {
-    let (alarm, snapshot_suspected) = (Arc::new(Notify::new()), Notify::new());
+    let alarm = Arc::new(Notify::new());
+    let snapshot_suspected = Notify::new();
     let notified = Arc::clone(&alarm);
     dir.alarm.get_or_init(|| Box::new(move || notified.notify_one()));
 

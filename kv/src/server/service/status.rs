@@ -97,7 +97,7 @@ impl Monitor<'_> {
     /// promotes it.
     #[must_use]
     pub fn health_obstacle(self) -> Option<&'static str> {
-        self.role_obstacle().filter(|_| !self.service.awaits_promotion())
+        if self.service.awaits_promotion() { None } else { self.role_obstacle() }
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.

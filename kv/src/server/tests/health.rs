@@ -114,7 +114,8 @@ fn beside_a_full_voter_only_that_one_can_be_removed() {
 #[test]
 fn a_member_that_gets_its_vote_by_itself_is_not_healthy_without_it() {
     run(async {
-        let (net, dir) = (net(), tempfile::tempdir().unwrap());
+        let net = net();
+        let dir = tempfile::tempdir().unwrap();
         let _voters = three(&net, dir.path()).await;
         let client = client(&net, &["client1", "client2", "client3"]);
         let mut fourth = setup(dir.path(), 4, 4);
