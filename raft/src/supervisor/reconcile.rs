@@ -1,7 +1,7 @@
 //! The leader's loop: compares the members with the list, and makes the changes that [`Situation`] finds.
 //!
-//! Everything follows from the configuration and the list, so the next leader continues where this one stops. While all listed
-//! members answer, the loop sends nothing.
+//! Everything follows from the configuration, the list and the [`Successors`] that each member has seen, so the next leader continues
+//! where this one stops. While all listed members answer, the loop sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use super::Supervisor;
 use crate::clock::{self, BoxFuture, Monotonic};
 use crate::core::{Change, Configuration, Index, Member, NodeId, Status};
 use crate::node::RaftHandle;
-use crate::supervisor::decide::{List, Naming, Situation};
+use crate::supervisor::decide::{List, Naming, Situation, Successors};
 
 /// The time between two rounds.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -59,16 +59,20 @@ pub(super) async fn run<R: Send + 'static>(
         leader,
         last: None,
         arrivals: Arrivals::default(),
+        successors: Successors::default(),
         warnings: BTreeSet::new(),
     };
     let mut warned = BTreeSet::new();
     loop {
         clock::sleep(&*supervisor.clock, PAUSE).await;
+        rounds.observe_successors();
         if !leader.leads() {
             rounds.last = None;
             continue;
         }
         rounds.run_one().await;
+        // The operator may remove the predecessor of a new learner before the next round.
+        rounds.observe_successors();
         // A lasting problem is logged once.
         rounds.warnings.difference(&warned).for_each(|warning| tracing::warn!("self-healing: {warning}"));
         warned = std::mem::take(&mut rounds.warnings);
@@ -106,11 +110,17 @@ struct Rounds<'a, R> {
     /// The list and the commit index in the last round.
     last: Option<(List, Index)>,
     arrivals: Arrivals,
+    successors: Successors,
     /// The problems in this round.
     warnings: BTreeSet<String>,
 }
 
 impl<R: Send + 'static> Rounds<'_, R> {
+    fn observe_successors(&mut self) {
+        let membership = self.raft.membership().borrow().clone();
+        self.successors.observe(&membership.configuration, self.supervisor.naming);
+    }
+
     async fn run_one(&mut self) {
         let list = match self.supervisor.list().await {
             Ok(list) => list,
@@ -145,6 +155,12 @@ impl<R: Send + 'static> Rounds<'_, R> {
         if changes.is_empty() {
             changes = situation.removals();
         }
+        if changes.is_empty() {
+            changes = self.successors.promotions(&situation);
+        }
+        if changes.is_empty() {
+            self.warn_of_missing_votes(&situation);
+        }
         if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
             changes = self.admissions(&situation).await;
         }
@@ -158,6 +174,15 @@ impl<R: Send + 'static> Rounds<'_, R> {
         match self.leader.change(changes, membership.index).await {
             Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
+        }
+    }
+
+    /// A restart of all members makes them forget a successor. It then looks like a member that is meant to be a learner.
+    fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
+        for NodeId(id) in situation.learners_that_would_add_tolerance() {
+            self.warnings.insert(format!(
+                "member {id} is listed, but stays a learner; with `raftkv member promote {id}`, one more member may fail"
+            ));
         }
     }
 

@@ -136,6 +136,24 @@ impl Situation<'_> {
         members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
     }
 
+    /// The listed learners that have caught up and get no vote by themselves, if the number of voters is even.
+    #[cfg(feature = "node")]
+    pub(crate) fn learners_that_would_add_tolerance(&self) -> Vec<NodeId> {
+        let mut learners = Vec::new();
+        if !self.configuration.voters.len().is_multiple_of(2) {
+            return learners;
+        }
+        for name in self.list.keys() {
+            if let [(id, _)] = self.members_named(name)[..]
+                && !self.is_to_vote(id)
+                && self.caught_up.contains(&id)
+            {
+                learners.push(id);
+            }
+        }
+        learners
+    }
+
     /// The listed names and addresses without a member that answers.
     pub fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
         self.list
@@ -187,6 +205,7 @@ impl Situation<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Successors;
     use super::*;
 
     const NAMING: Naming = Naming {
@@ -351,6 +370,43 @@ mod tests {
             text(judge(&renamed("1a 2b 3C 4c?"), &[3], &[], |it| it.removals())),
             "remove 3, promote 4"
         );
+    }
+
+    #[test]
+    fn a_successor_gets_the_vote_of_a_member_that_was_removed_by_hand() {
+        let cases: [(&[&str], &[u64], &str); 7] = [
+            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[], "promote 4"),
+            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[4], ""),
+            (&["1a 2b 3c 4c?"], &[], ""),
+            // In these cases, the operator wants a learner.
+            (&["1a 2b", "1a 2b 4c?"], &[], ""),
+            (&["1a 2b 3c? 4c?", "1a 2b 4c?"], &[], ""),
+            (&["1a 2b 3c 4c?", "1a 2b 3c? 4c?", "1a 2b 4c?"], &[], ""),
+            (&["1a 2b 3c 4c?", "1a 2b 4c", "1a 2b 4c?"], &[], ""),
+        ];
+        for (seen, behind, expected) in cases {
+            let mut successors = Successors::default();
+            let mut last = Configuration::default();
+            for members in seen {
+                last = configuration(members);
+                successors.observe(&last, NAMING);
+            }
+            assert_eq!(
+                text(judge(&last, &[], behind, |it| successors.promotions(&it))),
+                expected,
+                "{seen:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_learner_is_reported_if_its_vote_would_let_one_more_member_fail() {
+        let reported =
+            |members| judge(&configuration(members), &[], &[], |it| it.learners_that_would_add_tolerance());
+        assert_eq!(reported("1a 2b 4c?"), [NodeId(4)]);
+        for members in ["1a 2b 4c+", "1a 2b 4d?", "1a 2b 3d 4c?"] {
+            assert_eq!(reported(members), [], "{members}");
+        }
     }
 
     #[test]

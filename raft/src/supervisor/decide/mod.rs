@@ -42,7 +42,7 @@
 //! | `sights`, `outline` | probed peers, log fingerprints |
 //! | [`ProbedPeer::is_recovering`] | a *claimant*: it is about to begin a cluster alone, from its log or from a backup |
 //!
-//! [`Situation`] decides which membership changes a leader makes. `tests/lifecycle.rs` explores the rounds of [`LifeCycle`]
+//! [`Situation`] and `successors` decide which membership changes a leader makes. `tests/lifecycle.rs` explores the rounds of [`LifeCycle`]
 //! exhaustively. The rules that are judged once have their tests beside them, and the simulated operator runs all of them.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
@@ -56,6 +56,7 @@ mod recovery_request;
 mod role;
 mod split_brain;
 mod step;
+mod successors;
 mod twins;
 mod view;
 mod with_data;
@@ -78,6 +79,7 @@ pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
 pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
+pub(crate) use successors::Successors;
 pub(crate) use twins::{Twin, TwinVerdict, start_beside, twin_in_the_cluster};
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
