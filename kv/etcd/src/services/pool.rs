@@ -24,11 +24,13 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
-    let task = tokio::spawn(step);
+    // The result takes a channel, so that all steps share the code that tokio compiles for a task without one.
+    let (sender, result) = oneshot::channel();
+    let task = raft::internal::spawn(async move { drop(sender.send(step.await)) });
     let abort = AbortOnDrop(task.abort_handle());
     async move {
         let _abort = abort;
-        task.await.map_err(|error| Status::internal(error.to_string()))?
+        result.await.map_err(|_| Status::internal("the task of this request has ended without a result"))?
     }
 }
 
