@@ -156,7 +156,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
             changes = situation.removals();
         }
         if changes.is_empty() {
-            changes = self.successors.promotions(&situation);
+            changes.extend(self.successors.promotion(&situation));
         }
         if changes.is_empty() {
             self.warn_of_missing_votes(&situation);
@@ -177,7 +177,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
     }
 
-    /// A restart of all members makes them forget a successor. It then looks like a member that is meant to be a learner.
+    /// A leader that has restarted at the wrong moment has forgotten a successor. That then looks like a member that is meant to be a learner.
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
         for NodeId(id) in situation.learners_that_would_add_tolerance() {
             self.warnings.insert(format!(

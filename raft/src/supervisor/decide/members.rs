@@ -374,9 +374,11 @@ mod tests {
 
     #[test]
     fn a_successor_gets_the_vote_of_a_member_that_was_removed_by_hand() {
-        let cases: [(&[&str], &[u64], &str); 7] = [
+        let cases: [(&[&str], &[u64], &str); 9] = [
             (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[], "promote 4"),
-            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[4], ""),
+            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[4], "promote 4"),
+            (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], &[5], ""),
+            (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], &[], "promote 5"),
             (&["1a 2b 3c 4c?"], &[], ""),
             // In these cases, the operator wants a learner.
             (&["1a 2b", "1a 2b 4c?"], &[], ""),
@@ -391,11 +393,8 @@ mod tests {
                 last = configuration(members);
                 successors.observe(&last, NAMING);
             }
-            assert_eq!(
-                text(judge(&last, &[], behind, |it| successors.promotions(&it))),
-                expected,
-                "{seen:?}"
-            );
+            let promotion = judge(&last, &[], behind, |it| successors.promotion(&it));
+            assert_eq!(text(Vec::from_iter(promotion)), expected, "{seen:?}");
         }
     }
 

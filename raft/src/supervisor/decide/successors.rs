@@ -29,16 +29,21 @@ impl Successors {
         }
     }
 
-    /// Promotes the successors that have caught up and whose predecessor is gone.
-    pub(crate) fn promotions(&self, situation: &Situation<'_>) -> Vec<Change> {
-        let mut changes = Vec::new();
-        for &learner in self.0.intersection(&situation.caught_up) {
-            let is_learner = situation.configuration.learners.contains(&learner);
-            if is_learner && predecessor(situation.configuration, situation.naming, learner).is_none() {
-                changes.push(Change::Promote(learner));
+    /// Promotes one successor whose predecessor is gone.
+    ///
+    /// A member that restarts forgets its successors, so this should not wait for a long transfer. Beside an even number of voters, one
+    /// more does not enlarge the majority. The successor then needs only to have started. Otherwise it must have caught up.
+    pub(crate) fn promotion(&self, situation: &Situation<'_>) -> Option<Change> {
+        let configuration = situation.configuration;
+        let keeps_majority = configuration.voters.len().is_multiple_of(2);
+        for &learner in self.0.intersection(&configuration.learners) {
+            let has_started = configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0);
+            let may_vote = situation.caught_up.contains(&learner) || (keeps_majority && has_started);
+            if may_vote && predecessor(configuration, situation.naming, learner).is_none() {
+                return Some(Change::Promote(learner));
             }
         }
-        changes
+        None
     }
 }
 
