@@ -12,6 +12,17 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
+/// The true reasons for which a member without its data ends beside its cluster.
+const REFUSALS: &[&str] = &[
+    "a cluster runs at",
+    "or a cluster has called",
+    "at the listed addresses a cluster works",
+    "with another disk",
+    "the cluster was formed without",
+    "was removed from the cluster",
+    "says that the cluster started with",
+];
+
 impl<S: Service> Operator<'_, S> {
     /// With the flags of the first day, an empty member must be refused. Once it is added, it must join under its new id.
     pub(super) async fn replace_by_hand(&mut self) -> Result<(), Failure> {
@@ -27,7 +38,7 @@ impl<S: Service> Operator<'_, S> {
             self.pods.configure(pod, |it| it.has_list_file = true);
             self.pods.set_list(pod, pods::list_of_only(pod));
         }
-        self.pods.allow_exit("cluster");
+        self.pods.allow_exits(REFUSALS);
         self.pods.start(pod);
         self.wait("an empty member does not bootstrap beside its cluster", || {
             self.pods.last_exit(pod).is_some()
@@ -39,7 +50,7 @@ impl<S: Service> Operator<'_, S> {
         self.pods.configure(pod, |it| it.has_list_file = had_list_file);
         self.pods.set_list(pod, pods::list(self.size));
         self.pods.configure(pod, |it| it.founding.0 = Bootstrap::Never);
-        self.replace_member(former, &format!("p{pod}:peer")).await?;
+        self.replace_member(former, Some(&format!("p{pod}:peer"))).await?;
         self.pods.start(pod);
         self.settle().await?;
         self.pods.configure(pod, |it| it.founding.0 = Bootstrap::WithAll);
@@ -47,8 +58,24 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
-    /// What `etcdctl member remove` and `etcdctl member add` do.
-    async fn replace_member(&self, former: NodeId, address: &str) -> Result<(), Failure> {
+    /// The operator removes a dead member by hand, although self-healing has already added its successor. That must still get a vote.
+    pub(super) async fn remove_while_healing(&mut self) -> Result<(), Failure> {
+        let pod = self.random.range(0..self.size);
+        let Some(former) = self.pods.raft(pod).map(|raft| raft.id()) else { unreachable!("all pods vote") };
+        self.wipe(&[pod]);
+        self.pods.start(pod);
+        self.wait("an empty member joins", || self.pods.raft(pod).is_some()).await?;
+        // It does not catch up meanwhile.
+        self.cut_off(pod, true);
+        self.pass_up_to(SECOND).await?;
+        self.replace_member(former, None).await?;
+        self.pass_up_to(3 * SECOND).await?;
+        self.cut_off(pod, false);
+        Ok(())
+    }
+
+    /// What `etcdctl member remove` does, and `etcdctl member add` if there is an address.
+    async fn replace_member(&self, former: NodeId, address: Option<&str>) -> Result<(), Failure> {
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         while self.context.time.now_ns() < end_ns {
             self.pass(SECOND / 4).await?;
@@ -63,7 +90,9 @@ impl<S: Service> Operator<'_, S> {
                 continue;
             } else if configuration.contains(former) {
                 Change::Remove(former)
-            } else if configuration.joining.is_empty() {
+            } else if let Some(address) = address
+                && configuration.joining.is_empty()
+            {
                 Change::AddLearner { id: next_id(configuration), member: Member::at(address), joining: true }
             } else {
                 return Ok(());
@@ -204,7 +233,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     async fn expect_restore_refused(&self, pods: &[usize]) -> Result<(), Failure> {
-        self.pods.allow_exit("cluster");
+        self.pods.allow_exits(REFUSALS);
         pods.iter().for_each(|pod| self.start_restored(*pod));
         self.pass(PATIENCE_NS).await?;
         // A self-healing member may wait for the operator instead.

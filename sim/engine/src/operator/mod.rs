@@ -53,7 +53,7 @@ pub async fn run<S: Service>(
     let mut operator =
         Operator { context, pods: Pods::new(context, service), random: Random::new(0), size: 3 };
     let result = Box::pin(operator.run(&steps)).await;
-    (0..PODS).for_each(|pod| operator.pods.stop(pod));
+    (0..PODS).for_each(|pod| operator.pods.tear_down(pod));
     result
 }
 
@@ -128,6 +128,7 @@ impl<S: Service> Operator<'_, S> {
             Act::Outage => self.outage().await,
             Act::Resize if self.size == 3 => self.grow().await,
             Act::Resize => self.shrink().await,
+            Act::RemoveWhileHealing => self.remove_while_healing().await,
             Act::Hurry => self.hurry().await,
             Act::RecoverOne => self.recover_one().await,
             Act::RecoverSeveral => self.recover_several().await,

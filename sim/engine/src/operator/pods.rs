@@ -170,8 +170,8 @@ pub(super) struct State<S: Service> {
     formed: (Vec<u128>, usize),
     /// The volume with which each id of a cluster has run.
     volumes: BTreeMap<(Option<u128>, NodeId), u64>,
-    /// A part of the message with which a process may exit.
-    allowed_exit: Option<&'static str>,
+    /// Parts of the messages with which a process may exit.
+    allowed_exits: Vec<&'static str>,
     has_clients: bool,
     is_apart: bool,
 }
@@ -254,7 +254,7 @@ impl<S: Service> Pods<S> {
             backup: Vec::new(),
             formed: (Vec::new(), 1),
             volumes: BTreeMap::new(),
-            allowed_exit: None,
+            allowed_exits: Vec::new(),
             has_clients: true,
             is_apart: false,
         };
@@ -312,11 +312,16 @@ impl<S: Service> Pods<S> {
 
     /// Lets processes exit with a message that has this text.
     pub(super) fn allow_exit(&self, text: &'static str) {
-        self.state.lock().allowed_exit = Some(text);
+        self.allow_exits(&[text]);
+    }
+
+    /// The same for one of several texts.
+    pub(super) fn allow_exits(&self, texts: &[&'static str]) {
+        self.state.lock().allowed_exits = texts.to_vec();
     }
 
     pub(super) fn expect_no_exit(&self) {
-        self.state.lock().allowed_exit = None;
+        self.state.lock().allowed_exits.clear();
     }
 
     pub(super) fn last_exit(&self, pod: usize) -> Option<String> {
@@ -395,8 +400,10 @@ impl<S: Service> Pods<S> {
     pub(super) fn swap_volume(&self, pod: usize, volume: Option<Volume<S>>) -> Volume<S> {
         self.stop(pod);
         self.note(&format!("p{pod} gets {} volume", if volume.is_some() { "a used" } else { "an empty" }));
-        self.context.count("replaced_volumes");
         let state = &mut *self.state.lock();
+        if volume.is_some() || state.pods[pod].volume.member.is_some() {
+            self.context.count("replaced_volumes");
+        }
         let volume = volume.unwrap_or_else(|| Volume::empty(&mut state.random));
         std::mem::replace(&mut state.pods[pod].volume, volume)
     }
@@ -411,6 +418,14 @@ impl<S: Service> Pods<S> {
 
     /// Cuts the power of a pod, if it runs.
     pub(super) fn stop(&self, pod: usize) {
+        if self.configure(pod, |it| it.process.is_some()) {
+            self.context.count("crashes");
+        }
+        self.tear_down(pod);
+    }
+
+    /// The same at the end of the steps, where it is no fault.
+    pub(super) fn tear_down(&self, pod: usize) {
         self.disturb();
         self.halt(pod, true);
     }
@@ -427,7 +442,6 @@ impl<S: Service> Pods<S> {
         drop((state, handles));
         if loses_power {
             self.note(&format!("p{pod} loses power"));
-            self.context.count("crashes");
         }
         Handle::current().kill(process.id());
         self.network.crash(pod, is_silent && loses_power);
@@ -471,7 +485,7 @@ impl<S: Service> Pods<S> {
         let may_leave = error.is_none() && !(*heals && list.contains_key(&name(*own)));
         let text = error.unwrap_or_else(|| "it takes itself for not listed".to_owned());
         self.note(&format!("p{pod} exits: {text}"));
-        if !state.allowed_exit.is_some_and(|allowed| text.contains(allowed)) && !may_leave {
+        if !state.allowed_exits.iter().any(|allowed| text.contains(allowed)) && !may_leave {
             let names = state.pods[pod].volume.names().join(", ");
             self.fail(
                 "no node stops unexpectedly",
@@ -501,6 +515,9 @@ impl<S: Service> Pods<S> {
         for pod in 0..PODS {
             let (is_off, restart_ns, runs) =
                 self.configure(pod, |it| (it.volume.disk.is_off(), it.restart_ns, it.process.is_some()));
+            if is_off && runs {
+                self.context.count("crashes");
+            }
             if is_off || (restart_ns.is_some() && runs) {
                 self.halt(pod, is_off);
                 self.configure(pod, |it| it.restart_ns = restart_ns);

@@ -95,6 +95,8 @@ pub enum Act {
     RestartFenced,
     /// A pod starts with a copy of the volume of another member, which runs.
     CopyVolume,
+    /// A dead member is removed by hand while its successor is a learner.
+    RemoveWhileHealing,
 }
 
 /// Its name in a plan.
