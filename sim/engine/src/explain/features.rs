@@ -105,7 +105,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     events.extend(before.last_varied(WARNINGS_MAX, 1, |it| is_warning(it) && Some(it.source) == named));
     // A discard can remove the copy that another node needs.
     events.extend(before.last(REPETITIONS_MAX, |it| has_topic(it, &["apply/state-discarded"])));
-    if failure.detail.contains("run out of disk space") {
+    if failure.detail.contains("run out of disk space") || failure.rule == "full disks refuse writes" {
         events.extend(before.how_a_log_filled());
     }
     events.extend(by_keyword(before, failure, is_involved));
@@ -122,7 +122,7 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
     if mentions(failure, "read") || mentions(failure, "linearizab") {
         events.extend(leases::stale_read(timeline, violation));
     }
-    if failure.rule.contains("read") {
+    if failure.rule.contains("read") && !is_about_rights(failure) {
         events.extend(before.last(EVENTS_MAX, |it| is_involved(it) && confirms_read(&it.fact)));
     }
     if !sites.is_empty() {
@@ -136,8 +136,16 @@ fn first_named_node(failure: &Failure) -> Option<Source> {
     words.find_map(|word| word.strip_prefix('n')?.parse().ok()).map(Source::Node)
 }
 
+/// Such a rule speaks of reads, but not of how they are confirmed.
+fn is_about_rights(failure: &Failure) -> bool {
+    failure.rule.contains("the right")
+}
+
 /// Whether a word in the first line of a failure, or in its reason, begins with `start`.
 fn mentions(failure: &Failure, start: &str) -> bool {
+    if start == "read" && is_about_rights(failure) {
+        return false;
+    }
     let text = failure.to_string();
     let first_line = text.lines().next().unwrap_or_default();
     // The reason of a stop is the node's own text, in which "read" means another thing.
@@ -157,11 +165,9 @@ fn by_keyword(before: Before<'_>, failure: &Failure, is_involved: impl Fn(&Recor
     }
     for (_, words) in NOTES.iter().filter(|(word, _)| mentions(failure, word)) {
         let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));
-        events.extend(
-            before.last(EVENTS_MAX / 2, |it| {
-                is_about(it) && (it.source == Source::Simulation || is_involved(it))
-            }),
-        );
+        events.extend(before.last(EVENTS_MAX / 2, |it| {
+            is_about(it) && (!matches!(it.source, Source::Node(_)) || is_involved(it))
+        }));
         events.extend(before.last(EVENTS_MAX / 2, |it| is_about(it) && Some(it.source) == named));
     }
     events
@@ -217,7 +223,9 @@ fn failed_elections(timeline: &Timeline, before: Before<'_>) -> Vec<usize> {
 impl Before<'_> {
     /// What the first node whose log had no space did until then. The rule notices that much later.
     fn how_a_log_filled(&self) -> Vec<usize> {
-        let filling = self.0.iter().rposition(|it| it.text.contains("fill the disks")).unwrap_or(0);
+        let is_filling =
+            |it: &Record| it.text.contains("fill the disks") || it.text.contains("disks fill up");
+        let filling = self.0.iter().rposition(is_filling).unwrap_or(0);
         let Some(full) = (filling..self.0.len()).find(|at| has_topic(&self.0[*at], &["wal/write-postponed"]))
         else {
             return Vec::new();
@@ -228,6 +236,8 @@ impl Before<'_> {
             events.extend(earlier.last(2, |it| it.source == self.0[full].source && it.text.contains(words)));
         }
         events.extend(earlier.last(2, |it| it.text.contains(" is delayed by ")));
+        // These show whether a leader has still accepted writes.
+        events.extend(earlier.last(EVENTS_MAX / 2, |it| it.fact.commit().is_some()));
         events
     }
 

@@ -222,7 +222,14 @@ impl<'a> Sites<'a> {
         let end_ns = self.context.time.now_ns() + RETURN_NS_MAX;
         while self.leaders.last().is_none_or(|(_, site)| *site != Site::Preferred) {
             if self.context.time.now_ns() >= end_ns {
-                return Err(Failure::new(RETURNS, format!("the leaders were at {:?}", self.leaders)));
+                return Err(Failure::new(
+                    RETURNS,
+                    format!(
+                        "the site Preferred has the highest leader priority, but no leader has handed over to it within {} s; the leaders were at {:?}",
+                        RETURN_NS_MAX / SECOND,
+                        self.leaders
+                    ),
+                ));
             }
             self.pass(WATCH_NS).await;
         }

@@ -67,7 +67,10 @@ impl Simulation {
         // A node with less space than the others may get stuck, because a quorum with space is enough for writes.
         if 2 * stuck.len() >= before.len() {
             let stuck = stuck.join(", ");
-            let text = format!("clients alone filled the disks of {stuck} to the end; {}", self.describe());
+            let text = format!(
+                "the leader has accepted writes until they filled the disks of {stuck} to the end; {}",
+                self.describe()
+            );
             return Err(Failure::new("full disks refuse writes", text));
         }
         self.note("the disks have space again");

@@ -311,7 +311,12 @@ impl Client {
                 *next = oldest.max(*next);
                 break;
             }
-            ledger.watched(response.events, next, self.now_ns())?;
+            ledger.watched(response.events, next, self.now_ns()).map_err(|mut failure| {
+                let place =
+                    if is_of_copy { "at a member of the new cluster" } else { "at an advertised address" };
+                failure.detail += &format!("; it watches {place}");
+                failure
+            })?;
         }
         Ok(())
     }

@@ -375,13 +375,17 @@ impl<'a> Check<'a> {
         };
         let written = replay.indexes.get(last as usize).copied().unwrap_or(0);
         if !is_judged(written.max(*self.known.start()), Ok(())) {
-            let text =
-                format!("runs up to revision {last}, but from then on the caller may not read its keys");
+            let mut text = format!(
+                "runs up to revision {last}, of entry {written}, but from then on the caller may not read its keys"
+            );
+            for caller in &self.callers {
+                text += &format!("\n  after that entry, {}", self.state(written).users.show_rights(caller));
+            }
             return Err(self.broken(NO_RIGHT, &text, last));
         }
         match end {
             Some(error) if !is_judged(*self.known.start(), Err(error.clone())) => {
-                Err(self.broken(REFUSED, &format!("is cancelled: {}", error.1), last))
+                Err(self.broken(REFUSED, &format!("is cancelled: {}", error.text), last))
             }
             _ => Ok(()),
         }
@@ -437,7 +441,10 @@ impl<'a> Check<'a> {
         );
         let users = &self.state(*self.during.start()).users;
         if *credentials != Credentials::None || users.enabled_at.is_some() {
-            text += &format!("\n  {credentials:?} stands for {:?}, of {}", self.callers, show(users));
+            text += &format!("\n  {credentials:?} stands for {:?}", self.callers);
+            for caller in &self.callers {
+                text += &format!("\n  after entry {}, {}", self.during.start(), users.show_rights(caller));
+            }
         }
         let site = Site::on(*node).revision(revision as u64);
         let site = request.first_key().map_or(site.clone(), |key| site.key(&key[..key.len().min(100)]));

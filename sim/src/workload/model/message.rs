@@ -139,9 +139,32 @@ pub(super) enum Response {
 /// A response, and the revision in its header if it has one.
 pub(super) type Answer = Result<(Response, Option<i64>), Error>;
 
-/// A gRPC status. The text lacks the prefix `etcdserver: `.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Error(pub Code, pub Cow<'static, str>);
+/// A gRPC status.
+#[derive(Clone)]
+pub(super) struct Error {
+    pub(super) code: Code,
+    /// Without the prefix `etcdserver: `.
+    pub(super) text: Cow<'static, str>,
+    /// The member's own words, if the model knows only their kind. They are for reports, and are not compared.
+    original: Option<String>,
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        self.code == other.code && self.text == other.text
+    }
+}
+
+impl Eq for Error {}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.original {
+            Some(original) => write!(f, "{original:?}, which means \"{}\"", self.text),
+            None => write!(f, "{:?} {:?}", self.code, self.text),
+        }
+    }
+}
 
 impl Error {
     pub(super) const NO_USER: Self = Self::invalid("user name is empty");
@@ -159,7 +182,16 @@ impl Error {
     pub(super) const UNKNOWN: Self = Self::new(Code::Unavailable, "the outcome is unknown");
 
     pub(super) const fn new(code: Code, text: &'static str) -> Self {
-        Self(code, Cow::Borrowed(text))
+        Self { code, text: Cow::Borrowed(text), original: None }
+    }
+
+    pub(super) fn with_text(code: Code, text: String) -> Self {
+        Self { code, text: Cow::Owned(text), original: None }
+    }
+
+    /// This kind of error, as a member has worded it.
+    pub(super) fn worded(self, original: &dyn fmt::Display) -> Self {
+        Self { original: Some(original.to_string()), ..self }
     }
 
     pub(super) const fn invalid(text: &'static str) -> Self {
@@ -180,13 +212,11 @@ impl From<Status> for Error {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted => {
-                if grpc::outcome(&status) == Outcome::Fail {
-                    Self::NOT_DONE
-                } else {
-                    Self::UNKNOWN
-                }
+                let kind =
+                    if grpc::outcome(&status) == Outcome::Fail { Self::NOT_DONE } else { Self::UNKNOWN };
+                kind.worded(&status.message())
             }
-            code => Self(code, status.message().trim_start_matches("etcdserver: ").to_owned().into()),
+            code => Self::with_text(code, status.message().trim_start_matches("etcdserver: ").to_owned()),
         }
     }
 }

@@ -80,9 +80,9 @@ async fn about_leases(mut client: LeaseClient<Channel>, request: Request) -> Ans
             call!(client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }), |it| {
                 let left = if it.granted_ttl == 0 { -1..=-1 } else { 0..=it.granted_ttl };
                 if !left.contains(&it.ttl) {
-                    return Err(Error(
+                    return Err(Error::with_text(
                         Code::Ok,
-                        format!("{} of {} s are left", it.ttl, it.granted_ttl).into(),
+                        format!("{} of {} s are left", it.ttl, it.granted_ttl),
                     ));
                 }
                 Response::Lease { lease: it.id, ttl: it.granted_ttl, keys: it.keys }
@@ -173,7 +173,7 @@ async fn admin(mut channel: Channel, method: &'static str) -> Answer {
     let Ok(request) = http::Request::post(method).body(body) else { panic!("{method} is not a path") };
     let status = Status::from_header_map(channel.call(request).await?.headers());
     match status.filter(|status| status.code() != Code::Ok).map(Error::from) {
-        Some(error) if error.is_denial() || matches!(error.0, Code::Unavailable | Code::Unimplemented) => {
+        Some(error) if error.is_denial() || matches!(error.code, Code::Unavailable | Code::Unimplemented) => {
             Err(error)
         }
         _ => Ok((Response::Empty, None)),
@@ -190,7 +190,7 @@ async fn watch(
     let mut responses = WatchClient::new(channel).watch(stream::iter([request])).await?.into_inner();
     let denial = |response: &pb::WatchResponse| {
         let denials = [Error::NO_USER, Error::INVALID_TOKEN, Error::DENIED];
-        denials.into_iter().find(|error| response.cancel_reason.ends_with(&*error.1))
+        denials.into_iter().find(|error| response.cancel_reason.ends_with(&*error.text))
     };
     let created = responses.message().await?.ok_or(Error::NOT_DONE)?;
     if created.canceled {
@@ -243,9 +243,9 @@ pub(super) async fn native(client: Client, request: Request) -> Answer {
             AuthError::InvalidToken => Error::INVALID_TOKEN,
             AuthError::PermissionDenied => Error::DENIED,
             AuthError::Behind => Error::NOT_DONE,
-            other => Error(Code::Unknown, other.to_string().into()),
+            other => Error::with_text(Code::Unknown, other.to_string()),
         },
-        ClientError::NotDone(_) => Error::NOT_DONE,
-        ClientError::Unknown(_) => Error::UNKNOWN,
+        ClientError::NotDone(reason) => Error::NOT_DONE.worded(&reason),
+        ClientError::Unknown(reason) => Error::UNKNOWN.worded(&reason),
     })
 }

@@ -10,9 +10,9 @@ use kv::state_machine::{KvReader, ReadError};
 
 use super::answers::{Difference, RANGES};
 use super::commands;
-use super::message::{Error, show};
+use super::message::show;
 use super::replay::{CHOSEN_LEASE_MIN, Point, Replay};
-use super::users::Users;
+use super::users::{Users, show_permissions};
 use crate::explain::Site;
 use crate::random::Random;
 use crate::report::Failure;
@@ -122,10 +122,8 @@ impl Replay {
         let text = if found != expected {
             format!("its revision, compaction and alarms are {found:?}, and the model's {expected:?}")
         } else if !have_same_rights(&auth, &state.users) {
-            format!(
-                "its rights differ from the model's: {}",
-                crate::explain::difference(&Rights::of_node(&auth), &Rights::of_model(&state.users))
-            )
+            let difference = Rights::of_node(&auth).difference(&Rights::of_model(&state.users));
+            format!("its rights differ from the model's: {difference}")
         } else if !are_users_equal {
             format!("it has {}, and the model {}", show(&auth), show(&state.users))
         } else {
@@ -186,7 +184,7 @@ impl Replay {
         let lines = executed.take(3).map(|(at, (caller, request, outcome))| {
             let outcome = match outcome {
                 Ok(()) => format!("revision {}", self.points[at].state.revision),
-                Err(Error(_, text)) => text.to_string(),
+                Err(error) => error.text.to_string(),
             };
             format!("\n  entry {at} of {caller:?}: {}; in the model: {outcome}", show(request))
         });
@@ -220,6 +218,17 @@ impl<'a> Rights<'a> {
             roles_of_users: auth.users().iter().map(|(name, user)| (name, user.roles())).collect(),
             roles: roles.collect(),
         }
+    }
+
+    /// The first role that differs, or else all other differences.
+    fn difference(&self, model: &Self) -> String {
+        for ((name, found), (other_name, expected)) in self.roles.iter().zip(&model.roles) {
+            if name == other_name && found != expected {
+                let found = show_permissions(found);
+                return format!("the role {name} has {found} instead of {}", show_permissions(expected));
+            }
+        }
+        crate::explain::difference(self, model)
     }
 
     fn of_model(model: &'a Users) -> Self {

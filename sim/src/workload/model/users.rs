@@ -50,6 +50,36 @@ pub(super) struct User {
     pub(super) roles: BTreeSet<String>,
 }
 
+impl Users {
+    /// What `caller` may do, for a report.
+    pub(super) fn show_rights(&self, caller: &Caller) -> String {
+        if self.enabled_at.is_none() {
+            return "authentication is disabled".to_owned();
+        }
+        let Caller::User { name, .. } = caller else { return format!("{caller:?} is no user") };
+        let Some(user) = self.users.get(name) else { return format!("there is no user {name}") };
+        let mut text = format!("{name} has a password since {}, and {} roles", user.since, user.roles.len());
+        for role in &user.roles {
+            let permissions = self.roles.get(role).map_or(&[][..], Vec::as_slice);
+            text += &format!("; {role}: {}", show_permissions(permissions));
+        }
+        text
+    }
+}
+
+/// For example `[Read "a", Write "b".."c"]`.
+pub(super) fn show_permissions(permissions: &[Permission]) -> String {
+    let mut shown = Vec::new();
+    for permission in permissions {
+        let mut text = format!("{:?} \"{}\"", permission.perm_type(), permission.key.escape_ascii());
+        if !permission.range_end.is_empty() {
+            text += &format!("..\"{}\"", permission.range_end.escape_ascii());
+        }
+        shown.push(text);
+    }
+    format!("[{}]", shown.join(", "))
+}
+
 impl Default for Users {
     fn default() -> Self {
         Self { revision: 1, enabled_at: None, users: BTreeMap::new(), roles: BTreeMap::new() }

@@ -59,7 +59,7 @@ fn put(put: &pb::PutRequest) -> Result<usize, Error> {
 
 fn compare(compare: &pb::Compare) -> Result<usize, Error> {
     let unknown =
-        |field, value| Error(Code::InvalidArgument, format!("unknown value {value} for {field}").into());
+        |field, value| Error::with_text(Code::InvalidArgument, format!("unknown value {value} for {field}"));
     CompareResult::try_from(compare.result).map_err(|_| unknown("result", compare.result))?;
     CompareTarget::try_from(compare.target).map_err(|_| unknown("target", compare.target))?;
     let operand = if let Some(TargetUnion::Value(value)) = &compare.target_union { value.len() } else { 0 };

@@ -16,7 +16,7 @@ use crate::explain::why::Why;
 pub struct Arguments {
     #[command(flatten)]
     run: Run,
-    /// Also print messages, network segments and storage jobs.
+    /// Also print messages, network segments, storage jobs and the nodes' log messages.
     #[arg(long)]
     all: bool,
     /// Write the plan to this file, to edit and replay it.
@@ -70,7 +70,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         _ => Print::Timeline,
     };
     let is_analysed = *why || html.is_some();
-    let printed = if is_analysed { Print::WithLogs } else { show };
+    let printed = if is_analysed || *all { Print::WithLogs } else { show };
     let mut command = child::command(run, printed);
     if let Some(path) = history {
         // This also empties the history of an earlier run, which a panic would leave in place.

@@ -118,7 +118,11 @@ fn default_path(plan: &Plan) -> PathBuf {
 fn report(plan: &Plan, found: &Found, before: Size, runner: &TrialRunner, path: &Path) {
     let after = Size::of(plan);
     let per_cent = 100.0 * after.steps() as f64 / before.steps().max(1) as f64;
-    println!("shrunk in {} runs to {per_cent:.1} % of its faults and operations:", runner.runs());
+    if after.steps() < before.steps() {
+        println!("shrunk in {} runs to {per_cent:.1} % of its faults and operations:", runner.runs());
+    } else {
+        println!("in {} runs, no fault or operation could be removed:", runner.runs());
+    }
     println!("    before: {before}\n    after:  {after}\n    rule:   {}", Signature::of(&found.failure));
     println!("    plan:   {}", path.display());
 }

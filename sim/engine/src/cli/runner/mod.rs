@@ -56,6 +56,9 @@ pub struct Sweep {
 /// The number of failing runs that get a page.
 const PAGES_MAX: usize = 10;
 
+/// Without a terminal, a sweep says this often how far it is.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A summary of fewer runs does not list the coverage points that were not hit: there are too many.
 const SUMMARY_RUNS_MIN: usize = 50;
 
@@ -101,6 +104,7 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
     let begun = now();
     let totals = Mutex::new(Totals::default());
     let page_names = Mutex::default();
+    let last_progress = Mutex::new(begun);
     // The sweep ends when an attempt returns something.
     sweep.processes.find_first(count, |at| {
         let (run, started) = (run(at), now());
@@ -118,6 +122,10 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
         totals.add(&line);
         let failed = totals.failed();
         bar.set_message(format!("{}, {failed} failed", totals.speed(begun.elapsed())));
+        if bar.is_hidden() && last_progress.lock().elapsed() >= PROGRESS_INTERVAL {
+            *last_progress.lock() = now();
+            eprintln!("{} of {count} runs are done, and {failed} have failed", totals.done);
+        }
         drop(totals);
         let has_page = !line.passed && failed <= PAGES_MAX && !sweep.no_pages;
         let page = if has_page { write_case(&run, sweep, &page_names) } else { String::new() };
