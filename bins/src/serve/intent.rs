@@ -7,7 +7,7 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
-use raft::supervisor::decide::BootstrapIntent;
+use raft::supervisor::decide::{BootstrapIntent, may_start_without_list};
 use raft::supervisor::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 
 use super::backups::{Named, newest_of_any_cluster};
@@ -37,9 +37,7 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         _ => None,
     };
     let members = match config.name {
-        _ if config.self_healing => {
-            Members::SelfHealing(self_healing(args, config, recover.is_none() && is_ordinary_member(config))?)
-        }
+        _ if config.self_healing => Members::SelfHealing(self_healing(args, config, recover.is_some())?),
         Some(_) => Members::ByAddress,
         None => Members::ById,
     };
@@ -55,19 +53,20 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
 fn self_healing(
     args: &ServeArgs,
     config: &NodeConfig,
-    can_do_without_list: bool,
+    is_told_to_recover: bool,
 ) -> Result<SelfHealing, Failure> {
     let (Some(name), true) = (config.name.clone(), args.etcd.has_list()) else {
         let message = "--self-healing knows members by their names, so it needs --name, and --initial-cluster or \
                        --initial-cluster-file with all members";
         return Err(ConfigError::Value(message.to_owned()).into());
     };
-    match args.etcd.listed() {
-        // All members may share the file, and none needs it to serve. A flag cannot be corrected without a restart.
-        Err(error) if can_do_without_list && args.etcd.has_list_file() => {
-            tracing::warn!("{error}; this member starts, but self-healing waits until the file is corrected");
+    if let Err(error) = args.etcd.listed() {
+        let identity = raft::identity::load(&RealDisk, &config.data_dir).ok().flatten();
+        // A flag cannot be corrected without a restart.
+        if !args.etcd.has_list_file() || !may_start_without_list(identity.as_ref(), is_told_to_recover) {
+            return Err(error.into());
         }
-        listed => drop(listed?),
+        tracing::warn!("{error}; this member starts, but self-healing waits until the file is corrected");
     }
     Ok(SelfHealing {
         list: list_reader(args),
@@ -76,13 +75,6 @@ fn self_healing(
         restore: restorer(args, config),
         name,
     })
-}
-
-/// One that has begun its cluster alone may be the only voter. Without its list, it could not look for a second cluster before it serves.
-fn is_ordinary_member(config: &NodeConfig) -> bool {
-    let Ok(Some(identity)) = raft::identity::load(&RealDisk, &config.data_dir) else { return false };
-    identity.log_created
-        && identity.cluster.is_some_and(|record| !record.members.keys().eq([&identity.member]))
 }
 
 fn list_reader(args: &ServeArgs) -> ReadMemberList {

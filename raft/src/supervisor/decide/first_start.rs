@@ -12,6 +12,7 @@
 //! | does that without self-healing | [`LoneOrder::OnlyFounder`] | it ends |
 
 use super::view::{Bootstrap, List, ProbedPeer};
+use crate::identity::Identity;
 use crate::mutant;
 
 /// What a data directory has when the process starts.
@@ -198,6 +199,19 @@ pub(crate) const fn after_lone_start(policy: Bootstrap, is_alone: bool) -> Boots
 /// `joins`: the operator says that the cluster exists.
 pub(crate) fn would_hide_quarantine(disk: DiskState, has_quarantine: bool, joins: bool) -> bool {
     has_quarantine && !disk.is_member() && !disk.has_backup && !joins && !mutant!("manual-forgets-quarantine")
+}
+
+/// Whether a self-healing member starts although its list cannot be read. All members may share that file, and none needs it to serve.
+///
+/// But one that has begun its cluster alone, or is about to, may be the only voter. Without its list, it could not look for a second
+/// cluster before it serves.
+#[must_use]
+pub fn may_start_without_list(identity: Option<&Identity>, is_told_to_recover: bool) -> bool {
+    let Some(Identity { member, cluster: Some(record), log_created: true, .. }) = identity else {
+        return false;
+    };
+    let has_begun_alone = record.members.keys().eq([member]);
+    !has_begun_alone && !is_told_to_recover
 }
 
 /// How a member begins whom the operator adds by its address, without self-healing.

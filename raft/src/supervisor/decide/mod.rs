@@ -65,7 +65,7 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BootstrapIntent, DeadEnd};
+pub use first_start::{BootstrapIntent, DeadEnd, may_start_without_list};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
     lone_start, manual_start, without_restorer, would_hide_quarantine,
