@@ -90,14 +90,19 @@ impl MemoryLimits {
 /// The least of the machine's memory, the limits of the process's cgroups, and half of that on its address space. The other half is
 /// for code, stacks, and what the allocator has reserved but not used.
 pub(super) fn available_bytes() -> u64 {
-    let address_space = getrlimit(Resource::As).current.map(|bytes| bytes / 2);
+    let address_space = address_space_bytes().map(|bytes| bytes / 2);
     limits_below(Path::new("/")).into_iter().chain(address_space).min().unwrap_or(u64::MAX)
 }
 
+/// The limit on data counts too: Linux applies it to all private mappings that can be written, so also to stacks and reserved memory.
+pub(crate) fn address_space_bytes() -> Option<u64> {
+    [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current).min()
+}
+
 pub(crate) fn check_address_space() -> Result<(), ConfigError> {
-    match getrlimit(Resource::As).current {
+    match address_space_bytes() {
         Some(bytes @ ..ADDRESS_SPACE_BYTES_MIN) => Err(ConfigError::Value(format!(
-            "the address space is limited to {} MiB (`ulimit -v`, LimitAS=), which is too little; give it {} MiB or more",
+            "the address space is limited to {} MiB (`ulimit -v` or `-d`, LimitAS= or LimitDATA=), which is too little; give it {} MiB or more",
             bytes / MIB,
             ADDRESS_SPACE_BYTES_MIN / MIB
         ))),

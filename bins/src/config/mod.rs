@@ -35,7 +35,7 @@ use check::check_members;
 pub(crate) use disk::DiskLimits;
 use disk::file_system_bytes;
 pub(crate) use limits::{Limits, REQUEST_BYTES, Timeouts};
-pub(crate) use memory::{MemoryLimits, check_address_space};
+pub(crate) use memory::{MemoryLimits, address_space_bytes, check_address_space};
 pub(crate) use password::read_password;
 pub(crate) use placement::{Placement, PlacementArgs};
 

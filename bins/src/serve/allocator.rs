@@ -31,12 +31,10 @@ static BEFORE_MAIN: extern "C" fn() = fit_address_space;
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "the libraries have no safe way to set an option")]
 extern "C" fn fit_address_space() {
-    use rustix::process::{Resource, getrlimit};
-
     /// How much mimalloc reserves at a time. Its default is 1 GiB.
     const ARENA_KIB: std::ffi::c_long = 64 << 10;
 
-    if getrlimit(Resource::As).current.is_none() {
+    if crate::config::address_space_bytes().is_none() {
         return;
     }
     // SAFETY: the calls take only numbers, and no other thread exists.

@@ -36,7 +36,10 @@ impl EtcdArgs {
             return Ok(list.clone());
         }
         let Some(path) = &self.initial_cluster_file else {
-            return Ok(self.initial_cluster.clone().unwrap_or_default());
+            // In a YAML file, a comment inside a value of several lines becomes a part of it.
+            let entries = self.initial_cluster.as_deref().unwrap_or_default().split(',');
+            let enabled: Vec<&str> = entries.filter(|entry| !entry.trim_start().starts_with('#')).collect();
+            return Ok(enabled.join(","));
         };
         let text = read_text(path)?;
         let lines = text.lines().map(without_comment).map(without_disabled_entries).map(str::trim);
@@ -127,6 +130,15 @@ mod tests {
         ] {
             assert!(with_file(text).is_err_and(|error| error.contains(expected)), "{:?}", with_file(text));
         }
+    }
+
+    #[test]
+    fn an_entry_of_the_flag_can_be_commented_out() {
+        let expected = config("--name b --initial-cluster a=http://a:1,b=http://b:1").unwrap();
+        assert_eq!(
+            config("--name b --initial-cluster a=http://a:1,#x=http://x:1,b=http://b:1").unwrap(),
+            expected
+        );
     }
 
     #[test]
