@@ -37,7 +37,7 @@ pub struct SpaceNeeds {
     pub is_copying: bool,
 }
 
-/// Like `tokio::spawn`, at the cost of one more allocation. Use it unless a task is spawned for each request.
+/// Like `tokio::spawn`, at the cost of one more allocation. Use it unless a task is spawned for each cheap request.
 ///
 /// tokio compiles some hundred functions for each type of future that is spawned. All boxed futures with the same output share them.
 #[track_caller]

@@ -156,7 +156,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
             changes = situation.removals();
         }
         if changes.is_empty() {
-            changes.extend(self.successors.promotion(&situation));
+            changes.extend(self.successors.promotion(configuration, self.supervisor.naming));
         }
         if changes.is_empty() {
             self.warn_of_missing_votes(&situation);
@@ -177,7 +177,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
     }
 
-    /// A leader that has restarted at the wrong moment has forgotten a successor. That then looks like a member that is meant to be a learner.
+    /// Warns of learners that may be forgotten [`Successors`], which are kept only in memory.
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
         for NodeId(id) in situation.learners_that_would_add_tolerance() {
             self.warnings.insert(format!(

@@ -24,7 +24,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
-    // The result takes a channel, so that all steps share the code that tokio compiles for a task without one.
+    // The result returns through a channel, so that every task has the output `()` and tokio compiles one copy of its code.
     let (sender, result) = oneshot::channel();
     let task = raft::internal::spawn(async move { drop(sender.send(step.await)) });
     let abort = AbortOnDrop(task.abort_handle());

@@ -78,7 +78,7 @@ impl Situation<'_> {
             if successor.is_none() && is_listed && !crate::mutant!("heal-removes-listed") {
                 continue;
             }
-            // The list may lack this name only for a moment. A successor that is still catching up would then never get the vote.
+            // Keep an unlisted dead voter while its successor catches up. The list may lack their name only for a moment.
             let is_arriving = |id: NodeId| !self.is_to_vote(id) && !self.silent.contains(&id);
             if successor.is_none() && !is_listed && members.iter().any(|(id, _)| is_arriving(*id)) {
                 continue;
@@ -372,30 +372,39 @@ mod tests {
         );
     }
 
+    /// What a leader does that has seen these configurations.
+    fn promotion_after(seen: &[Configuration]) -> String {
+        let mut successors = Successors::default();
+        seen.iter().for_each(|configuration| successors.observe(configuration, NAMING));
+        text(Vec::from_iter(successors.promotion(seen.last().unwrap(), NAMING)))
+    }
+
     #[test]
     fn a_successor_gets_the_vote_of_a_member_that_was_removed_by_hand() {
-        let cases: [(&[&str], &[u64], &str); 9] = [
-            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[], "promote 4"),
-            (&["1a 2b 3c 4c?", "1a 2b 4c?"], &[4], "promote 4"),
-            (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], &[5], ""),
-            (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], &[], "promote 5"),
-            (&["1a 2b 3c 4c?"], &[], ""),
+        let cases: [(&[&str], &str); 7] = [
+            (&["1a 2b 3c 4c?", "1a 2b 4c?"], "promote 4"),
+            (&["1a 2b 3c 4d 5c?"], ""),
+            // A fourth voter would enlarge the quorum.
+            (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], ""),
             // In these cases, the operator wants a learner.
-            (&["1a 2b", "1a 2b 4c?"], &[], ""),
-            (&["1a 2b 3c? 4c?", "1a 2b 4c?"], &[], ""),
-            (&["1a 2b 3c 4c?", "1a 2b 3c? 4c?", "1a 2b 4c?"], &[], ""),
-            (&["1a 2b 3c 4c?", "1a 2b 4c", "1a 2b 4c?"], &[], ""),
+            (&["1a 2b", "1a 2b 4c?"], ""),
+            (&["1a 2b 3c? 4c?", "1a 2b 4c?"], ""),
+            (&["1a 2b 3c 4c?", "1a 2b 3c? 4c?", "1a 2b 4c?"], ""),
+            (&["1a 2b 3c 4c?", "1a 2b 4c", "1a 2b 4c?"], ""),
         ];
-        for (seen, behind, expected) in cases {
-            let mut successors = Successors::default();
-            let mut last = Configuration::default();
-            for members in seen {
-                last = configuration(members);
-                successors.observe(&last, NAMING);
-            }
-            let promotion = judge(&last, &[], behind, |it| successors.promotion(&it));
-            assert_eq!(text(Vec::from_iter(promotion)), expected, "{seen:?}");
+        for (seen, expected) in cases {
+            let configurations: Vec<_> = seen.iter().map(|members| configuration(members)).collect();
+            assert_eq!(promotion_after(&configurations), expected, "{seen:?}");
         }
+
+        let before = configuration("1a 2b 3c 4c?");
+        let after = configuration("1a 2b 4c?");
+        let joint = Configuration {
+            voters: after.voters.clone(),
+            voters_outgoing: before.voters.clone(),
+            ..before.clone()
+        };
+        assert_eq!(promotion_after(&[before, joint, after]), "promote 4");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Naming, Situation};
+use super::Naming;
 use crate::address::overlap;
 use crate::core::{Change, Configuration, NodeId};
 
@@ -17,6 +17,10 @@ pub(crate) struct Successors(BTreeSet<NodeId>);
 impl Successors {
     /// Notes the new successors in `configuration`. Forgets those that vote or are gone, and those whose predecessor was demoted.
     pub(crate) fn observe(&mut self, configuration: &Configuration, naming: Naming) {
+        if configuration.is_joint() {
+            // A predecessor that is being removed would look like one that was demoted.
+            return;
+        }
         let known = std::mem::take(&mut self.0);
         for &learner in configuration.learners.difference(&configuration.joining) {
             let is_successor = match predecessor(configuration, naming, learner) {
@@ -29,17 +33,18 @@ impl Successors {
         }
     }
 
-    /// Promotes one successor whose predecessor is gone.
+    /// Promotes one successor whose predecessor is gone, if the number of voters is even.
     ///
-    /// A member that restarts forgets its successors, so this should not wait for a long transfer. Beside an even number of voters, one
-    /// more does not enlarge the majority. The successor then needs only to have started. Otherwise it must have caught up.
-    pub(crate) fn promotion(&self, situation: &Situation<'_>) -> Option<Change> {
-        let configuration = situation.configuration;
-        let keeps_majority = configuration.voters.len().is_multiple_of(2);
+    /// Going from 2n to 2n + 1 voters leaves the quorum unchanged, so it is safe even if the successor is behind, silent or short of space.
+    /// It should not wait for a long transfer, because a member forgets its successors when it restarts.
+    pub(crate) fn promotion(&self, configuration: &Configuration, naming: Naming) -> Option<Change> {
+        if !configuration.voters.len().is_multiple_of(2) {
+            return None;
+        }
         for &learner in self.0.intersection(&configuration.learners) {
-            let has_started = configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0);
-            let may_vote = situation.caught_up.contains(&learner) || (keeps_majority && has_started);
-            if may_vote && predecessor(configuration, situation.naming, learner).is_none() {
+            let has_incarnation =
+                configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0);
+            if has_incarnation && predecessor(configuration, naming, learner).is_none() {
                 return Some(Change::Promote(learner));
             }
         }

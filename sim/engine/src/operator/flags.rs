@@ -1,9 +1,10 @@
 //! The steps of an operator who follows etcd's runbooks, and so changes the flags of a start.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft::clock::timeout;
-use raft::core::{Change, Member, NodeId, RoleName};
+use raft::core::{Change, Configuration, Member, NodeId, RoleName};
 use raft::supervisor::decide::Bootstrap;
 use raft::supervisor::next_id;
 
@@ -64,14 +65,27 @@ impl<S: Service> Operator<'_, S> {
         let Some(former) = self.pods.raft(pod).map(|raft| raft.id()) else { unreachable!("all pods vote") };
         self.wipe(&[pod]);
         self.pods.start(pod);
-        self.wait("an empty member joins", || self.pods.raft(pod).is_some()).await?;
-        // It does not catch up meanwhile.
+        let witness = (pod + 1) % self.size;
+        let has_joined = || {
+            let Some(id) = self.pods.raft(pod).map(|raft| raft.id()) else { return false };
+            self.committed_members(witness)
+                .is_some_and(|it| it.nodes.get(&id).is_some_and(|new| new.incarnation != 0))
+        };
+        self.wait("an empty member joins", has_joined).await?;
+        // The vote must not wait until it has caught up, because a restart makes the others forget their successors.
         self.cut_off(pod, true);
         self.pass_up_to(SECOND).await?;
         self.replace_member(former, None).await?;
-        self.pass_up_to(3 * SECOND).await?;
+        let has_vote = || self.committed_members(witness).is_some_and(|it| it.learners.is_empty());
+        self.wait("the listed pods become the voters", has_vote).await?;
         self.cut_off(pod, false);
         Ok(())
+    }
+
+    /// The configuration on a pod, if it is committed.
+    fn committed_members(&self, pod: usize) -> Option<Arc<Configuration>> {
+        let membership = self.pods.raft(pod)?.membership().borrow().clone();
+        membership.committed.then_some(membership.configuration)
     }
 
     /// What `etcdctl member remove` does, and `etcdctl member add` if there is an address.
