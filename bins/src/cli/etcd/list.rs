@@ -36,9 +36,8 @@ impl EtcdArgs {
             return Ok(list.clone());
         }
         let Some(path) = &self.initial_cluster_file else {
-            // In a YAML file, a comment inside a value of several lines becomes a part of it.
             let entries = self.initial_cluster.as_deref().unwrap_or_default().split(',');
-            let enabled: Vec<&str> = entries.filter(|entry| !entry.trim_start().starts_with('#')).collect();
+            let enabled: Vec<&str> = entries.filter(|entry| !is_commented_out(entry)).collect();
             return Ok(enabled.join(","));
         };
         let text = read_text(path)?;
@@ -73,6 +72,12 @@ impl EtcdArgs {
             "--{flag} has {name} at {listed}, but --initial-advertise-peer-urls says {advertised}{failures}"
         ))
     }
+}
+
+/// Whether an entry of the flag is `#NAME=URL`. In a YAML file, such a line inside a value becomes a part of it. Any other comment has no
+/// known end there, and may be followed by a member.
+pub(super) fn is_commented_out(entry: &str) -> bool {
+    entry.trim().strip_prefix('#').is_some_and(|rest| !rest.trim().contains(char::is_whitespace))
 }
 
 /// A `#` within a name is a part of it.
@@ -139,6 +144,13 @@ mod tests {
             config("--name b --initial-cluster a=http://a:1,#x=http://x:1,b=http://b:1").unwrap(),
             expected
         );
+    }
+
+    #[test]
+    fn a_comment_in_the_flag_hides_no_member_after_it() {
+        assert!(super::is_commented_out("\n# x=http://x:1\n"));
+        assert!(!super::is_commented_out("# rack 2\nb=http://b:1"));
+        assert!(!super::is_commented_out("#rack2 b=http://b:1"));
     }
 
     #[test]

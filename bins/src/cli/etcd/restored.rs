@@ -93,7 +93,9 @@ impl RestoredMembers {
 
     /// The number of members. One with several URLs is listed several times.
     pub(crate) fn count(&self) -> usize {
-        let names = units::items(&self.initial_cluster).filter_map(|member| member.split_once('='));
+        let entries =
+            units::items(&self.initial_cluster).filter(|entry| !super::list::is_commented_out(entry));
+        let names = entries.filter_map(|member| member.split_once('='));
         names.map(|(name, _)| name.trim()).collect::<std::collections::BTreeSet<_>>().len()
     }
 }
