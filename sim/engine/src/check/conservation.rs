@@ -6,6 +6,7 @@
 //! - One in the log, once a snapshot of that node has the value. It may drop the entry at any time, and cannot know of later damage.
 //! - One in a log with damage, once the value has been in a file. A log can only be read in order.
 //! - One that only an unfinished snapshot links. That link is garbage, and its node cannot know that the store's file is gone.
+//! - One in a link of a snapshot that was damaged or removed, if the store has moved the value since. Only that snapshot had the table of the old file.
 //! - One in a snapshot's own file, which can only be read as a whole.
 //! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
 
@@ -14,6 +15,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::env::disk::SimDisk;
+use crate::explain::trace::hash;
 use crate::random::Random;
 
 pub const RULE: &str = "conservation";
@@ -134,6 +136,8 @@ pub(crate) struct Checkpoints {
 struct SnapshotFolder {
     newest: Option<PathBuf>,
     last_link: Option<u64>,
+    /// The hash of all snapshot files.
+    hash: u64,
 }
 
 fn link_number(path: &Path) -> Option<u64> {
@@ -156,7 +160,9 @@ impl Census {
             let is_staged = path.extension().is_some_and(|extension| extension == "tmp");
             let snapshots = self.snapshots.entry(node).or_default();
             snapshots.last_link = snapshots.last_link.max(link_number(&path));
+            let content = disk.content(&path).unwrap_or_default();
             if folder == "snapshots" && path.extension().is_some_and(|extension| extension == "snap") {
+                snapshots.hash = hash(&(snapshots.hash, &content));
                 snapshots.newest = snapshots.newest.take().max(Some(path.clone()));
             }
             let (kind, is_usable) = match folder {
@@ -164,7 +170,6 @@ impl Census {
                 "snapshots" if !is_link => (Kind::Snapshot, false),
                 _ => (Kind::File, usable.has_tables),
             };
-            let content = disk.content(&path).unwrap_or_default();
             let values = if kind == Kind::Snapshot {
                 find_values(&content, id_across_frames)
             } else {
@@ -210,6 +215,10 @@ pub(crate) struct Conservation {
     verified: BTreeSet<(u32, u8)>,
     /// The folder of each node when its newest snapshot was first seen. Later links are those of unfinished snapshots.
     finished: BTreeMap<u8, SnapshotFolder>,
+    /// For a value and a node: the value's offset in the store's file, when it was last seen there.
+    offsets: BTreeMap<(u32, u8), u64>,
+    /// The highest number of a link that each node had when a fault last damaged or removed one of its snapshots.
+    last_link_of_damaged: BTreeMap<u8, Option<u64>>,
     /// The length of each value. Damage to the length in its head can make a copy look like an intact, shorter one.
     lengths: BTreeMap<u32, u64>,
     /// Where each value was seen last.
@@ -233,6 +242,9 @@ impl Conservation {
             }
             for copy in copies.iter().filter(|copy| copy.kind == Kind::File) {
                 self.observe_file(*id, copy.node, census.checkpoints[&copy.node]);
+                if link_number(&copy.path).is_none() {
+                    self.offsets.insert((*id, copy.node), copy.bytes.start);
+                }
             }
         }
     }
@@ -258,13 +270,18 @@ impl Conservation {
 
     /// Records a fault by the copies before and after it. `before` must have been observed. Returns the values that the fault has destroyed.
     pub(crate) fn damaged(&mut self, before: &Census, after: &Census) -> Vec<u32> {
-        let counts = |id: u32, copy: &Copy| match copy.kind {
-            Kind::Log if !self.filed.contains(&id) => true,
-            Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
-            Kind::Snapshot | Kind::File => copy.is_usable && !self.is_unfinished_link(copy),
-        };
         // If a node has removed the last usable copy, a later fault does not excuse that.
-        let was_there = |id: u32| before.of(id).any(|copy| copy.kind == Kind::Snapshot || counts(id, copy));
+        let mut were_there = BTreeSet::new();
+        for (&id, copies) in &before.copies {
+            if copies.iter().any(|copy| copy.kind == Kind::Snapshot || self.counts(id, copy)) {
+                were_there.insert(id);
+            }
+        }
+        for (node, folder) in &before.snapshots {
+            if after.snapshots.get(node).is_some_and(|now| now.hash != folder.hash) {
+                self.last_link_of_damaged.insert(*node, folder.last_link);
+            }
+        }
         // This fault has taken the last file, whether its node could have found the value there or not.
         let is_filed = |census: &Census, id: u32| census.of(id).any(|copy| copy.kind == Kind::File);
         let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
@@ -277,12 +294,30 @@ impl Conservation {
         };
         let is_destroyed = |id: &&u32| {
             self.is_owed(**id)
-                && (was_there(**id) || was_taken(**id) || was_only_logged(**id))
-                && !after.of(**id).any(|copy| counts(**id, copy))
+                && (were_there.contains(*id) || was_taken(**id) || was_only_logged(**id))
+                && !after.of(**id).any(|copy| self.counts(**id, copy))
         };
         let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);
         destroyed
+    }
+
+    /// Whether a copy is usable, by the list at the top of this file.
+    fn counts(&self, id: u32, copy: &Copy) -> bool {
+        match copy.kind {
+            Kind::Log if !self.filed.contains(&id) => true,
+            Kind::Log => copy.is_usable && !self.verified.contains(&(id, copy.node)),
+            Kind::Snapshot | Kind::File => {
+                copy.is_usable && !self.is_unfinished_link(copy) && !self.is_link_without_table(id, copy)
+            }
+        }
+    }
+
+    fn is_link_without_table(&self, id: u32, copy: &Copy) -> bool {
+        let Some(number) = link_number(&copy.path) else { return false };
+        let last_link = self.last_link_of_damaged.get(&copy.node).copied().flatten();
+        let is_moved = self.offsets.get(&(id, copy.node)).is_some_and(|offset| *offset != copy.bytes.start);
+        is_moved && last_link.is_some_and(|last| number <= last)
     }
 
     fn is_unfinished_link(&self, copy: &Copy) -> bool {
@@ -303,6 +338,41 @@ impl Conservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_link_is_usable_unless_its_snapshot_is_gone_and_the_store_has_moved_the_value() {
+        const SNAPSHOT: &str = "/n1/snapshots/1.snap";
+        const STORED: &str = "/n1/store/values/2.values";
+        let is_owed_after = |offset: usize, lost: &[&str]| {
+            let disk = SimDisk::new(1);
+            let stored = [vec![0; offset], value(7, 100)].concat();
+            for (path, content) in
+                [(SNAPSHOT, vec![1]), ("/n1/snapshots/links/1", value(7, 100)), (STORED, stored)]
+            {
+                let path = Path::new(path);
+                raft::disk::Disk::create_dir_all(&disk, path.parent().unwrap()).unwrap();
+                disk.put_file(path, &content).unwrap();
+            }
+            let census = || {
+                let mut census = Census::default();
+                census.add(1, &disk, &UsableFiles { segments: BTreeSet::new(), has_tables: true }, |_| true);
+                census.checkpoints.insert(1, Checkpoints { start: 1, finished: 1 });
+                census
+            };
+            let mut conservation = Conservation::default();
+            for path in lost {
+                let before = census();
+                conservation.observe(&before);
+                disk.lose_name(Path::new(path)).unwrap();
+                conservation.damaged(&before, &census());
+            }
+            conservation.is_owed(7)
+        };
+        assert!(is_owed_after(50, &[STORED]));
+        assert!(is_owed_after(0, &[SNAPSHOT, STORED]));
+        assert!(!is_owed_after(50, &[SNAPSHOT, STORED]));
+        assert!(!is_owed_after(50, &[STORED, SNAPSHOT]));
+    }
 
     #[test]
     fn a_value_is_found_across_a_frame_head_but_not_with_a_changed_byte() {
