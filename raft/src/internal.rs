@@ -9,7 +9,8 @@ pub use crate::healing::healer::voter_target;
 pub use crate::history::{damaged_outlines, is_outline_foreign};
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{
-    disk_health, is_ping_answered, propose_rewriting, set_can_lead, set_unfit_to_lead, spare_space, stranded,
+    disk_health, is_ping_answered, propose_compaction, propose_rewriting, set_can_lead, set_unfit_to_lead,
+    spare_space, stranded,
 };
 pub use crate::node::start::full_disk::start_when_space_allows;
 pub use crate::node::start::owner::is_foreign_store;

@@ -136,7 +136,7 @@ pub(crate) struct Limits {
     /// Writes are refused while fewer than a quorum of voters have more free disk space than this, in bytes.
     #[serde(deserialize_with = "bytes")]
     pub(crate) free_low_bytes: Option<u64>,
-    /// The same for all commands, including deletes and compaction.
+    /// The same for deletes and all other commands, except a compaction.
     #[serde(deserialize_with = "bytes")]
     pub(crate) free_critical_bytes: Option<u64>,
     /// Disk space reserved so that a node can start when its disk is full, in bytes.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft::blocking::{self, Worker};
 use raft::clock::{self, Monotonic, SharedClock};
 use raft::core::{Member, NodeId, Reason, RequestError, RoleName};
@@ -14,7 +15,7 @@ use raft::node::{ClusterTime, Environment, Leadership, Membership, RaftHandle};
 use tokio::sync::{oneshot, watch};
 
 use crate::client::{ClientError, ClientReason};
-use crate::command::{Command, CommandBody, Response};
+use crate::command::{Command, CommandBody, Operation, Response};
 use crate::state_machine::KvReader;
 use crate::state_machine::compressed::Compressed;
 use crate::store::StoreError;
@@ -81,6 +82,21 @@ pub(crate) struct Attached {
 }
 
 impl Attached {
+    /// Passes `body`, encoded as `payload`, to the log. A compaction that discards something is the way out of full disks.
+    pub(crate) fn propose(
+        &self,
+        payload: Bytes,
+        body: &CommandBody,
+        rewrite_disk_bytes: u64,
+    ) -> Result<Proposed, Reason> {
+        if let CommandBody::Operate { operation: Operation::Compact { revision }, .. } = body
+            && (self.reader.compacted() + 1..=self.reader.revision()).contains(revision)
+        {
+            return raft::internal::propose_compaction(&self.raft, payload);
+        }
+        raft::internal::propose_rewriting(&self.raft, payload, body.growth(), rewrite_disk_bytes)
+    }
+
     /// Waits until the state has everything that was committed before (§6.4).
     pub(crate) async fn catch_up(&self) -> Result<(), Reason> {
         self.raft.read_index().await?;
@@ -239,7 +255,7 @@ impl Local {
     /// Passes a command to this node's log, with this cluster time.
     pub(crate) fn propose_at(&self, cluster_time_ms: u64, body: &CommandBody) -> Result<Proposed, Reason> {
         let node = self.node().ok_or(Reason::NotLeader { leader: None })?;
-        node.raft.propose_start(Command::encode_body(cluster_time_ms, body), body.growth())
+        node.propose(Command::encode_body(cluster_time_ms, body), body, 0)
     }
 
     /// Waits for a permit, as long as the client waits for its answer.

@@ -70,14 +70,18 @@ impl Raft {
     /// followers), on committed but unapplied entries (a slow state machine), and on the disk space of a quorum
     /// (`space`). The first three are distances between positions in the log, so there is no quota that could leak
     /// (cockroach#27774).
-    pub(super) fn on_propose(&mut self, command: Bytes, growth: Growth) -> Result<LogId, Reason> {
+    ///
+    /// Without a `growth`, the space of the quorum is not checked.
+    pub(super) fn on_propose(&mut self, command: Bytes, growth: Option<Growth>) -> Result<LogId, Reason> {
         let Role::Leader(leader) = &self.role else {
             return Err(Reason::NotLeader { leader: self.leader() });
         };
         if let Some(transfer) = leader.transfer {
             return Err(Reason::Transferring { to: transfer.to });
         }
-        if !self.has_quorum_space(leader, growth) {
+        if let Some(growth) = growth
+            && !self.has_quorum_space(leader, growth)
+        {
             return Err(Reason::NoSpace { growth, full: self.without_space(growth) });
         }
         let id = LogId { term: self.shared.term(), index: self.shared.log.last_index().next() };

@@ -7,7 +7,8 @@
 //! There are two thresholds, so that operators can still free space. Below the first ([`Space::Low`]), only commands
 //! that make the state grow are refused. Deletes, compaction and reads continue. Below the second
 //! ([`Space::Critical`]), all commands are refused, because each needs space in the log. The no-op of a new leader and
-//! membership changes are never refused: without them, a member with a full disk could not be replaced.
+//! membership changes are never refused: without them, a member with a full disk could not be replaced. A node
+//! also admits a compaction there, because nothing else may be able to free space.
 //!
 //! A voter that has not answered this leader, or not for an election timeout, does not count as having space, because
 //! what is written in its absence needs the others. If no quorum answers at all, check-quorum decides instead (§6.2). A
@@ -32,6 +33,15 @@ impl Raft {
     /// Reports this node's free disk space. Until then, it counts as [`Space::Ample`].
     pub fn report_space(&mut self, space: Space) {
         self.input(|raft| raft.shared.space = space);
+    }
+
+    /// Like [`propose`](Self::propose), also if a quorum is below the critical limit.
+    #[cfg(feature = "node")]
+    pub(crate) fn propose_despite_space(
+        &mut self,
+        command: bytes::Bytes,
+    ) -> Result<super::LogId, super::Reason> {
+        self.input(|raft| raft.on_propose(command, None))
     }
 
     /// Says whether this node's last report of its space lacks so much of its data that it says nothing.

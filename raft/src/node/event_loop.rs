@@ -38,7 +38,7 @@ use super::removal::Removal;
 use super::status::NodeStatus;
 use super::storage::{Completion, Storage};
 use super::voter_space::VoterSpace;
-use super::write_window::{Proposal, WriteWindow};
+use super::write_window::WriteWindow;
 
 /// How many inputs of each kind one turn takes at most, so that no kind starves the others.
 const TURN_MAX: usize = 1024;
@@ -320,11 +320,8 @@ impl<S: StateMachine> EventLoop<S> {
         match request {
             Request::Read { waiter } if self.is_fenced() => Reads::refuse(vec![waiter], &no_leader),
             Request::Change { waiter, .. } if self.is_fenced() => _ = waiter.send(Err(no_leader.into())),
-            Request::Propose { command, growth, rewrite_disk_bytes, waiter } => {
-                self.window.push(
-                    Proposal { command, growth, rewrite_disk_bytes, waiter },
-                    self.options.core.log_bytes_max,
-                );
+            Request::Propose(proposal) => {
+                self.window.push(proposal, self.options.core.log_bytes_max);
                 self.propose_waiting();
             }
             Request::Read { waiter } => reads.push(waiter),

@@ -26,6 +26,7 @@ use super::priorities::Priorities;
 use super::status::NodeStatus;
 use super::storage::SnapshotWaiter;
 use super::storage::discard::IntactState;
+use super::write_window::Proposal;
 
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,7 +68,7 @@ pub(crate) type ProposalWaiter<R> = oneshot::Sender<Result<R, RequestError>>;
 pub(crate) type ReadWaiter = oneshot::Sender<Result<Index, Reason>>;
 
 pub(crate) enum Request<R> {
-    Propose { command: Bytes, growth: Growth, rewrite_disk_bytes: u64, waiter: ProposalWaiter<R> },
+    Propose(Proposal<R>),
     Read { waiter: ReadWaiter },
     Status { waiter: oneshot::Sender<NodeStatus> },
     Change { changes: Vec<Change>, waiter: ChangeWaiter },
@@ -131,7 +132,36 @@ pub fn propose_rewriting<R: Send + 'static>(
         return Err(Reason::TooLarge { bytes, limit: node.command_bytes_max });
     }
     let (waiter, answer) = oneshot::channel();
-    node.request(Request::Propose { command, growth, rewrite_disk_bytes, waiter })?;
+    node.request(Request::Propose(Proposal {
+        command,
+        growth,
+        rewrite_disk_bytes,
+        is_compaction: false,
+        waiter,
+    }))?;
+    Ok(answer)
+}
+
+/// [`RaftHandle::propose_start`] for a short command that discards history. It is admitted even if a quorum is below the critical limit.
+///
+/// After a large delete, the next snapshot may not fit until the history is compacted. The log then only grows. If it reached the critical
+/// limit first and the compaction were refused, nothing could ever free space again.
+///
+/// # Errors
+/// The command was refused, so it was not done.
+pub fn propose_compaction<R: Send + 'static>(
+    node: &RaftHandle<R>,
+    command: Bytes,
+) -> Result<oneshot::Receiver<Result<R, RequestError>>, Reason> {
+    let (waiter, answer) = oneshot::channel();
+    let growth = Growth::Frees;
+    node.request(Request::Propose(Proposal {
+        command,
+        growth,
+        rewrite_disk_bytes: 0,
+        is_compaction: true,
+        waiter,
+    }))?;
     Ok(answer)
 }
 

@@ -115,7 +115,7 @@ impl<S: StateMachine> EventLoop<S> {
             let Some(proposal) = self.window.next(window) else { break };
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
-            let Proposal { command, rewrite_disk_bytes, waiter, .. } = proposal;
+            let Proposal { command, rewrite_disk_bytes, is_compaction, waiter, .. } = proposal;
             let proposed = if self.is_fenced() {
                 Err(Reason::NotLeader { leader: None })
             } else if growth == Growth::Grows
@@ -126,6 +126,8 @@ impl<S: StateMachine> EventLoop<S> {
                 Err(reason)
             } else if is_too_large {
                 Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
+            } else if is_compaction && self.storage.has_room_for_compaction() {
+                self.raft.propose_despite_space(command)
             } else {
                 self.raft.propose_as(command, growth)
             };

@@ -17,11 +17,13 @@ use super::storage::space::Window;
 /// What a command takes besides its own bytes, both in the queue and on the disk.
 const OVERHEAD_BYTES: u64 = 48;
 
-pub(super) struct Proposal<R> {
+pub(crate) struct Proposal<R> {
     pub(super) command: Bytes,
     pub(super) growth: Growth,
     /// The disk space for the stored data that it writes again.
     pub(super) rewrite_disk_bytes: u64,
+    /// See [`propose_compaction`](super::handle::propose_compaction).
+    pub(super) is_compaction: bool,
     pub(super) waiter: ProposalWaiter<R>,
 }
 

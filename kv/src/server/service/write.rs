@@ -99,16 +99,8 @@ impl Service {
             let rewrite_disk_bytes = rewrite_disk_bytes(node, body);
             let _space = reserve_expansion(node, body, rewrite_disk_bytes)?;
             let payload = copies.with(compressed.with(Command::encode_body(service.local.stamp(), body)));
-            Ok(Running::Proposal {
-                proposed: raft::internal::propose_rewriting(
-                    &node.raft,
-                    payload,
-                    body.growth(),
-                    rewrite_disk_bytes,
-                )?,
-                _permit,
-                _space,
-            })
+            let proposed = node.propose(payload, body, rewrite_disk_bytes)?;
+            Ok(Running::Proposal { proposed, _permit, _space })
         };
         let must_verify = self.must_verify(body);
         let must_ask = self.concerns_source(body);

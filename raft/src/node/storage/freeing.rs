@@ -76,6 +76,12 @@ impl<S: StateMachine> Storage<S> {
             && !crate::mutant!("deletes-fill-log")
     }
 
+    /// Whether this leader admits a compaction although a quorum is below the critical limit. Commands alone end just below that limit. If
+    /// much more is missing, another program has taken it, and the entry might not fit into the log.
+    pub(crate) fn has_room_for_compaction(&self) -> bool {
+        !self.space.is_far_below_critical() && !crate::mutant!("compaction-locked-out")
+    }
+
     /// A survey has ended. Frees what has become garbage since the last one: a reader may have ended that kept old versions, a
     /// job may fit now, or the members may need less of the log.
     pub(crate) fn surveyed(&mut self, survey: Option<Survey>, status: &Status) {

@@ -444,6 +444,11 @@ impl SpaceWatch {
             .is_some_and(|free| free < self.options.critical_bytes.midpoint(self.options.low_bytes))
     }
 
+    /// Whether the last measurement was below half of the critical limit, where the log takes no more commands.
+    pub(super) fn is_far_below_critical(&self) -> bool {
+        self.free_bytes.is_some_and(|free| free < self.options.critical_bytes / 2)
+    }
+
     /// How much can be written without going below the critical limit. Nothing until the space was measured.
     pub(crate) fn spare_bytes(&self) -> u64 {
         let unmeasured = if self.options.low_bytes == 0 { u64::MAX } else { 0 };
