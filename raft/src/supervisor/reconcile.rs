@@ -156,7 +156,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
             changes = situation.removals();
         }
         if changes.is_empty() {
-            changes.extend(self.successors.promotion(configuration, self.supervisor.naming));
+            changes = self.successors.promotions(&situation);
         }
         if changes.is_empty() {
             self.warn_of_missing_votes(&situation);

@@ -376,13 +376,15 @@ mod tests {
     fn promotion_after(seen: &[Configuration]) -> String {
         let mut successors = Successors::default();
         seen.iter().for_each(|configuration| successors.observe(configuration, NAMING));
-        text(Vec::from_iter(successors.promotion(seen.last().unwrap(), NAMING)))
+        text(judge(seen.last().unwrap(), &[], &[], |it| successors.promotions(&it)))
     }
 
     #[test]
     fn a_successor_gets_the_vote_of_a_member_that_was_removed_by_hand() {
-        let cases: [(&[&str], &str); 7] = [
+        let cases: [(&[&str], &str); 9] = [
             (&["1a 2b 3c 4c?", "1a 2b 4c?"], "promote 4"),
+            (&["1a 2b 3c", "1a 2b 4c?"], "promote 4"),
+            (&["1a 2b 3c 4d 5e 6d? 7e?", "1a 2b 3c 6d? 7e?"], "promote 6, promote 7"),
             (&["1a 2b 3c 4d 5c?"], ""),
             // A fourth voter would enlarge the quorum.
             (&["1a 2b 3c 4d 5c?", "1a 2b 4d 5c?"], ""),

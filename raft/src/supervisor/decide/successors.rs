@@ -6,57 +6,88 @@
 
 use std::collections::BTreeSet;
 
-use super::Naming;
+use super::{Naming, Situation};
 use crate::address::overlap;
 use crate::core::{Change, Configuration, NodeId};
 
-/// The learners that were added to replace a voter.
+/// What a member has seen of the replacements in its cluster.
 #[derive(Default)]
-pub(crate) struct Successors(BTreeSet<NodeId>);
+pub(crate) struct Successors {
+    /// The learners that were added to replace a voter.
+    learners: BTreeSet<NodeId>,
+    /// The configuration at the last look.
+    last: Configuration,
+}
 
 impl Successors {
     /// Notes the new successors in `configuration`. Forgets those that vote or are gone, and those whose predecessor was demoted.
     pub(crate) fn observe(&mut self, configuration: &Configuration, naming: Naming) {
-        if configuration.is_joint() {
-            // A predecessor that is being removed would look like one that was demoted.
+        // In a joint configuration, a predecessor that is being removed would look like one that was demoted.
+        if configuration.is_joint() || *configuration == self.last {
             return;
         }
-        let known = std::mem::take(&mut self.0);
+        let known = std::mem::take(&mut self.learners);
         for &learner in configuration.learners.difference(&configuration.joining) {
-            let is_successor = match predecessor(configuration, naming, learner) {
+            let is_successor = match predecessor(learner, configuration, configuration, naming) {
                 Some(former) => configuration.voters.contains(&former),
-                None => known.contains(&learner) && !crate::mutant!("heal-forgets-successor"),
+                None => {
+                    known.contains(&learner) || self.has_just_replaced_voter(learner, configuration, naming)
+                }
             };
-            if is_successor {
-                self.0.insert(learner);
+            if is_successor && !crate::mutant!("heal-forgets-successor") {
+                self.learners.insert(learner);
             }
         }
+        self.last = configuration.clone();
     }
 
-    /// Promotes one successor whose predecessor is gone, if the number of voters is even.
+    /// Whether `learner` was added, and its predecessor removed, since the last look. If the operator has added it, as in etcd's runbook,
+    /// it has no name yet.
+    fn has_just_replaced_voter(
+        &self,
+        learner: NodeId,
+        configuration: &Configuration,
+        naming: Naming,
+    ) -> bool {
+        let has_name =
+            configuration.nodes.get(&learner).is_some_and(|it| !(naming.read)(&it.context).is_empty());
+        let former = predecessor(learner, configuration, &self.last, naming);
+        has_name && !self.last.contains(learner) && former.is_some_and(|id| self.last.voters.contains(&id))
+    }
+
+    /// Promotes successors whose predecessors are gone, so that the number of voters is odd afterwards.
     ///
     /// Going from 2n to 2n + 1 voters leaves the quorum unchanged, so it is safe even if the successor is behind, silent or short of space.
-    /// It should not wait for a long transfer, because a member forgets its successors when it restarts.
-    pub(crate) fn promotion(&self, configuration: &Configuration, naming: Naming) -> Option<Change> {
-        if !configuration.voters.len().is_multiple_of(2) {
-            return None;
-        }
-        for &learner in self.0.intersection(&configuration.learners) {
+    /// It should not wait for a long transfer, because a member forgets its successors when it restarts. Two more voters enlarge the
+    /// quorum, so they must have caught up.
+    pub(crate) fn promotions(&self, situation: &Situation<'_>) -> Vec<Change> {
+        let configuration = situation.configuration;
+        let is_even = configuration.voters.len().is_multiple_of(2);
+        let mut changes = Vec::new();
+        for &learner in self.learners.intersection(&configuration.learners) {
             let has_incarnation =
                 configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0);
-            if has_incarnation && predecessor(configuration, naming, learner).is_none() {
-                return Some(Change::Promote(learner));
+            let may_vote = if is_even { has_incarnation } else { situation.caught_up.contains(&learner) };
+            if may_vote && predecessor(learner, configuration, configuration, situation.naming).is_none() {
+                changes.push(Change::Promote(learner));
             }
         }
-        None
+        let count = if is_even { 1 } else { 2 };
+        changes.truncate(if changes.len() >= count { count } else { 0 });
+        changes
     }
 }
 
-/// An older member with the name or the address of `learner`.
-fn predecessor(configuration: &Configuration, naming: Naming, learner: NodeId) -> Option<NodeId> {
+/// An older member of `among` with the name or the address that `learner` has in `configuration`.
+fn predecessor(
+    learner: NodeId,
+    configuration: &Configuration,
+    among: &Configuration,
+    naming: Naming,
+) -> Option<NodeId> {
     let own = configuration.nodes.get(&learner)?;
     let name = (naming.read)(&own.context);
-    for (&id, member) in configuration.nodes.range(..learner) {
+    for (&id, member) in among.nodes.range(..learner) {
         let has_same_name = !name.is_empty() && (naming.read)(&member.context) == name;
         if has_same_name || overlap(&member.address, &own.address) {
             return Some(id);
