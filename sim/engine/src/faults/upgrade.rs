@@ -17,7 +17,8 @@ impl Nemesis {
         let nemesis = self.clone();
         tokio::spawn(async move {
             let mut random = Random::stream(context.seed, "upgrade pauses");
-            let pause_ns_max = context.scenario.chaos_ns / steps.len() as u64;
+            // An edited or shrunk plan may have no chaos phase. Half of this must still leave something to draw.
+            let pause_ns_max = (context.scenario.chaos_ns / steps.len() as u64).max(2);
             for step in steps {
                 context.time.sleep(random.below(pause_ns_max)).await;
                 if nemesis.is_over() {

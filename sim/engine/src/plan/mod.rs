@@ -260,7 +260,10 @@ impl Plan {
     fn check(&self) -> Result<(), String> {
         let (nodes, machines) = (self.scenario.nodes, self.scenario.machines());
         if nodes == 0 || usize::from(machines) != self.scenario.clocks.len() {
-            return Err(format!("{machines} machines and {} clocks", self.scenario.clocks.len()));
+            return Err(format!(
+                "{machines} machines and {} clocks; a plan needs a node, and one clock for each node and spare",
+                self.scenario.clocks.len()
+            ));
         }
         let unknown = |id: &u8| *id == 0 || *id > machines;
         self.check_settings()?;

@@ -61,6 +61,7 @@ pub struct Race {
     /// The first node that reaches this step is held there.
     pub step: String,
     /// How many times the step is passed before the hold.
+    #[serde(default)]
     pub skips: u8,
     /// These complete one after the other.
     pub rivals: Vec<Rival>,

@@ -314,7 +314,8 @@ impl Client {
             ledger.watched(response.events, next, self.now_ns()).map_err(|mut failure| {
                 let place =
                     if is_of_copy { "at a member of the new cluster" } else { "at an advertised address" };
-                failure.detail += &format!("; it watches {place}");
+                // Its last line may be a site, which `--why` reads.
+                failure.detail = format!("for a watch {place}, {}", failure.detail);
                 failure
             })?;
         }

@@ -421,7 +421,10 @@ impl<'a> Check<'a> {
             .filter(|(_, it)| it == answer || show(it) != show(answer))
             .map(|(index, it)| format!("\n  the model after entry {index}: {}", show(it)));
         let mut text = format!("is answered with {}{why}{}", show(answer), lines.collect::<String>());
-        if let Some((index, predicted)) = predictions.last().filter(|(_, predicted)| predicted != answer) {
+        // An error is short, and has no fields to compare.
+        if let (Ok(_), Some((index, predicted @ Ok(_)))) = (answer, predictions.last())
+            && predicted != answer
+        {
             text += &format!(
                 "\n  it differs from the model's after entry {index} in {}",
                 crate::explain::difference(answer, predicted)

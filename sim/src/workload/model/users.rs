@@ -58,10 +58,13 @@ impl Users {
         }
         let Caller::User { name, .. } = caller else { return format!("{caller:?} is no user") };
         let Some(user) = self.users.get(name) else { return format!("there is no user {name}") };
-        let mut text = format!("{name} has a password since {}, and {} roles", user.since, user.roles.len());
+        let mut text = format!("{name} has a password since {}", user.since);
+        if user.roles.is_empty() {
+            text += ", and no role";
+        }
         for role in &user.roles {
             let permissions = self.roles.get(role).map_or(&[][..], Vec::as_slice);
-            text += &format!("; {role}: {}", show_permissions(permissions));
+            text += &format!("; the role {role}: {}", show_permissions(permissions));
         }
         text
     }

@@ -81,7 +81,7 @@ pub(crate) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
         let why = match obstacles {
             Some(obstacles) => format!("because {}", obstacles.join("; ")),
             None => format!(
-                "which needs {}. If it was reached, `replay` shows the events that did not complete",
+                "because no event has completed during the hold, which `replay` shows, or because the step was not reached. That needs {}",
                 race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
             ),
         };

@@ -134,7 +134,9 @@ impl fmt::Display for Event<'_> {
             Self::Started { start } => write!(f, "starts (start {start})"),
             Self::Ready { applied } => write!(f, "ready, applied={applied}"),
             Self::Stopped { kind: StopKind::Killed, reason } => write!(f, "killed: {reason}"),
-            Self::Stopped { kind: StopKind::ByItself, reason } => write!(f, "stopped: {reason}"),
+            Self::Stopped { kind: StopKind::ByItself, reason } => {
+                write!(f, "stopped: {}", reason.trim_start_matches("stopped: "))
+            }
             Self::Core { event } => core_event(f, event),
             Self::Applied { last } => write!(f, "applied {last}"),
             Self::Sent { message } => write!(f, "to {}: {message}", message.0.to),
