@@ -47,6 +47,8 @@ pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
         datadir::HISTORY_COPY,
         datadir::IDENTITY,
         datadir::BALLAST,
+        datadir::FORCED,
+        datadir::CONFLICT,
     ];
     let mut paths = Vec::from(names.map(|name| dir.join(name)));
     while let Some(path) = paths.pop() {

@@ -25,7 +25,7 @@ pub(crate) struct StartArgs {
     #[arg(long, env = "RAFTKV_CLUSTER_ID", value_parser = wanted, value_name = "CLUSTER")]
     cluster_id: Option<Wanted>,
     /// If authentication is disabled, give the user root the password in this file and enable it, before any client is served
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "RAFTKV_ROOT_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) root_password_file: Option<PathBuf>,
 }
 

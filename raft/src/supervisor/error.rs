@@ -192,7 +192,7 @@ pub enum PrepareError {
     /// It would bootstrap an empty cluster beside the files of an earlier one.
     #[error(
         "{} has a folder removed-*, which may be the only copy of a cluster's data, so this node forms no empty cluster. Let it join \
-         that cluster, make the folder its data directory, or move the folder elsewhere",
+         that cluster, make the folder its data directory and recover from it, or move the folder elsewhere",
         path.display()
     )]
     Quarantine {

@@ -243,7 +243,7 @@ impl Supervisor {
             "has the backup with which a cluster has begun"
         };
         tracing::warn!(
-            "{} {why}, so it joins as a new member; the cluster has all of its writes, and its old files are in {}: keep them \
+            "{} {why}, so it joins as a new member; the cluster has received all of its writes, and its old files are in {}: keep them \
              until it votes again, unless it lacks the disk space to catch up",
             self.name,
             folder.display()
