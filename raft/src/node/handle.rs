@@ -144,8 +144,8 @@ pub fn propose_rewriting<R: Send + 'static>(
 
 /// [`RaftHandle::propose_start`] for a short command that discards history. It is admitted even if a quorum is below the critical limit.
 ///
-/// After a large delete, the next snapshot may not fit until the history is compacted. The log then only grows. If it reached the critical
-/// limit first and the compaction were refused, nothing could ever free space again.
+/// After a large delete, the next snapshot may not fit until the history is compacted. A member reports critical space before its log takes
+/// the room that it needs afterwards. If the compaction were refused then, nothing could ever free space again.
 ///
 /// # Errors
 /// The command was refused, so it was not done.

@@ -100,6 +100,12 @@ impl<S: StateMachine> Storage<S> {
             crate::sometimes!("snapshot/frees-space");
             self.machine.snapshot();
         }
+        if let Some(Survey { state, .. }) = survey {
+            let is_stuck = self.space.is_low()
+                && self.snapshots.taking_bytes() == 0
+                && !self.snapshots.fits_to_free(&self.space);
+            self.futile_log.surveyed(state, self.snapshots.unsaved_bytes(), is_stuck);
+        }
         if !crate::mutant!("idle-log-kept") {
             self.compact_log(status);
         }
@@ -117,6 +123,9 @@ impl<S: StateMachine> Storage<S> {
         let awaited_bytes = self.next_state.map_or(0, NextState::awaited_bytes);
         let usable_bytes = unpromised_bytes.map(|free| free.saturating_sub(awaited_bytes));
         let space = self.space.measured(usable_bytes, self.cleanup_reserve_bytes(&needs))?;
+        if space == Space::Low && self.futile_log.is_too_long(self.space.low_bytes()) {
+            return Some(Space::Critical);
+        }
         // A member without room for the snapshot that it needs falls behind for good. If the leader counted it among those with
         // space, it would fill the disks of the members that the quorum really needs. After a discard, its measurement says that.
         let is_stuck =

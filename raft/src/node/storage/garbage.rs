@@ -64,6 +64,35 @@ pub(crate) struct Survey {
     pub(crate) may_have_stale_link: bool,
 }
 
+/// The log that has grown in vain: it has hardly changed the size of the state, and no snapshot fitted that could have freed it.
+///
+/// After a large delete, the next snapshot may not fit until the history is compacted. Commands that change nothing, such as deletes of
+/// absent keys, could then take all space, and with it that of the smaller snapshot after the compaction. So a member with much of
+/// such log reports critical space early. That leaves only the compaction, which ends this state.
+#[derive(Default)]
+pub(super) struct FutileLog {
+    bytes: u64,
+    /// The log after the newest snapshot, at the last survey.
+    unsaved_bytes: u64,
+    /// The size of the state then.
+    state_bytes: u64,
+}
+
+impl FutileLog {
+    /// `is_stuck`: space is low, and a snapshot does not fit.
+    pub(super) fn surveyed(&mut self, state: StateSize, unsaved_bytes: u64, is_stuck: bool) {
+        let new_bytes = unsaved_bytes.saturating_sub(self.unsaved_bytes);
+        let has_changed = state.bytes().abs_diff(self.state_bytes) > new_bytes.max(state.bytes() / 16) / 4;
+        let bytes = if is_stuck && !has_changed { self.bytes + new_bytes } else { 0 };
+        *self = Self { bytes, unsaved_bytes, state_bytes: state.bytes() };
+    }
+
+    /// Whether it has taken a quarter of the low limit.
+    pub(super) fn is_too_long(&self, low_bytes: u64) -> bool {
+        self.bytes > low_bytes / 4 && !crate::mutant!("futile-log-unbounded")
+    }
+}
+
 /// What a new snapshot would replace.
 #[derive(Clone, Copy)]
 pub(super) struct Replaceable {
@@ -101,6 +130,22 @@ impl Replaceable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_log_that_changes_nothing_while_no_snapshot_fits_is_futile() {
+        // For each survey: the state, the log after the newest snapshot, and whether the member is stuck.
+        let is_too_long = |surveys: &[(u64, u64, bool)]| {
+            let mut log = FutileLog::default();
+            for &(own_bytes, unsaved_bytes, is_stuck) in surveys {
+                log.surveyed(StateSize { own_bytes, linked_bytes: 0 }, unsaved_bytes, is_stuck);
+            }
+            log.is_too_long(400)
+        };
+        assert!(is_too_long(&[(1_000, 0, true), (1_000, 60, true), (1_000, 120, true)]));
+        assert!(!is_too_long(&[(1_000, 0, false), (1_000, 500, false), (1_000, 560, true)]), "earlier log");
+        assert!(!is_too_long(&[(1_000, 0, true), (1_100, 200, true)]), "deletes add tombstones");
+        assert!(!is_too_long(&[(1_000, 0, true), (1_000, 200, true), (500, 210, true)]), "a compaction");
+    }
 
     #[test]
     fn a_snapshot_must_free_more_than_it_writes_unless_space_is_low() {

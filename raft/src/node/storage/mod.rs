@@ -95,6 +95,7 @@ pub(crate) struct Storage<S: StateMachine> {
     blocked: Option<Blocked>,
     checkpoints: Checkpoints,
     survey: SurveyTimer,
+    futile_log: garbage::FutileLog,
     /// As of the last survey.
     state_size: Option<StateSize>,
     /// The last applied entry when a snapshot last did not fit on the disk.
@@ -181,6 +182,7 @@ impl<S: StateMachine> Storage<S> {
             blocked: None,
             checkpoints,
             survey: SurveyTimer::default(),
+            futile_log: garbage::FutileLog::default(),
             state_size: None,
             refused_snapshot_at: None,
             refusal_ticks_left: 0,

@@ -312,6 +312,11 @@ impl Snapshots {
         begins
     }
 
+    /// Whether a snapshot that frees space would fit on the disk now.
+    pub(crate) fn fits_to_free(&self, space: &SpaceWatch) -> bool {
+        space.fits_to_free(self.next_file_bytes())
+    }
+
     /// The cleanup has done some work, so it may have removed a linked file.
     pub(crate) fn store_cleaned(&mut self) {
         self.has_renewed_links = false;
