@@ -339,7 +339,7 @@ fn refused_for_space(leader: &NodeReport) -> Option<String> {
     }
     let count_better_than = |limit: Space| spaces.iter().filter(|space| **space < limit).count();
     let refused = if count_better_than(Space::Critical) < needed {
-        "all commands"
+        "all commands but a compaction"
     } else if count_better_than(Space::Low) < needed {
         "writes"
     } else {
@@ -462,7 +462,7 @@ mod tests {
         };
         assert_eq!(refused([Space::Ample, Space::Critical]), None);
         assert!(refused([Space::Low, Space::Critical]).unwrap().starts_with("writes are refused"));
-        assert!(refused([Space::Critical; 2]).unwrap().starts_with("all commands are refused"));
+        assert!(refused([Space::Critical; 2]).unwrap().starts_with("all commands but a compaction are"));
     }
 
     #[test]
