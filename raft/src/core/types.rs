@@ -271,7 +271,7 @@ pub enum Space {
     Ample,
     /// Too little for a growing state.
     Low,
-    /// Too little for any command. Space must be freed first.
+    /// Too little for any command but a compaction. Space must be freed first.
     Critical,
 }
 

@@ -26,7 +26,6 @@ use super::priorities::Priorities;
 use super::status::NodeStatus;
 use super::storage::SnapshotWaiter;
 use super::storage::discard::IntactState;
-use super::write_window::Proposal;
 
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +65,17 @@ pub enum StopReason {
 pub(crate) type ProposalWaiter<R> = oneshot::Sender<Result<R, RequestError>>;
 /// Receives the result of a read.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<Index, Reason>>;
+
+/// A command on its way to the log.
+pub(crate) struct Proposal<R> {
+    pub(super) command: Bytes,
+    pub(super) growth: Growth,
+    /// The disk space for the stored data that it writes again.
+    pub(super) rewrite_disk_bytes: u64,
+    /// See [`propose_compaction`].
+    pub(super) is_compaction: bool,
+    pub(super) waiter: ProposalWaiter<R>,
+}
 
 pub(crate) enum Request<R> {
     Propose(Proposal<R>),

@@ -7,25 +7,13 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use crate::core::{Growth, Index, Reason};
 
-use super::handle::ProposalWaiter;
+use super::handle::Proposal;
 use super::storage::space::Window;
 
 /// What a command takes besides its own bytes, both in the queue and on the disk.
 const OVERHEAD_BYTES: u64 = 48;
-
-pub(crate) struct Proposal<R> {
-    pub(super) command: Bytes,
-    pub(super) growth: Growth,
-    /// The disk space for the stored data that it writes again.
-    pub(super) rewrite_disk_bytes: u64,
-    /// See [`propose_compaction`](super::handle::propose_compaction).
-    pub(super) is_compaction: bool,
-    pub(super) waiter: ProposalWaiter<R>,
-}
 
 impl<R> Proposal<R> {
     pub(super) fn bytes(&self) -> u64 {

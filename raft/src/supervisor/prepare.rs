@@ -68,8 +68,8 @@ pub(super) async fn prepare<P: Program>(
         if has_quarantine && !disk.is_member() {
             tracing::info!(
                 "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
-                 members, and move these folders elsewhere. To keep their data, make one of them the data directory of its member, \
-                 and recover the cluster from it before the member starts",
+                 members, and move these folders elsewhere. To keep their data, give all of these folders to a recovery, and make \
+                 the one that it chooses the data directory of its member",
                 options.data_dir.display()
             );
         }

@@ -76,8 +76,8 @@ impl<S: StateMachine> Storage<S> {
             && !crate::mutant!("deletes-fill-log")
     }
 
-    /// Whether this leader admits a compaction although a quorum is below the critical limit. Commands alone end just below that limit. If
-    /// much more is missing, another program has taken it, and the entry might not fit into the log.
+    /// Whether this leader admits a compaction although a quorum is below the critical limit. Other commands stop at that limit, so they overshoot it
+    /// only slightly. If much more is missing, another program has taken it, and the entry might not fit into the log.
     pub(crate) fn has_room_for_compaction(&self) -> bool {
         !self.space.is_far_below_critical() && !crate::mutant!("compaction-locked-out")
     }

@@ -68,7 +68,7 @@ pub(crate) struct Survey {
 ///
 /// After a large delete, the next snapshot may not fit until the history is compacted. Commands that change nothing, such as deletes of
 /// absent keys, could then take all space, and with it that of the smaller snapshot after the compaction. So a member with much of
-/// such log reports critical space early. That leaves only the compaction, which ends this state.
+/// such log reports critical space early. That leaves only the compaction, which makes the state smaller.
 #[derive(Default)]
 pub(super) struct FutileLog {
     bytes: u64,
@@ -82,7 +82,10 @@ impl FutileLog {
     /// `is_stuck`: space is low, and a snapshot does not fit.
     pub(super) fn surveyed(&mut self, state: StateSize, unsaved_bytes: u64, is_stuck: bool) {
         let new_bytes = unsaved_bytes.saturating_sub(self.unsaved_bytes);
-        let has_changed = state.bytes().abs_diff(self.state_bytes) > new_bytes.max(state.bytes() / 16) / 4;
+        // The size of the state is an estimate, so a small part of it is noise. A useful command changes it by a good part of its own size.
+        let noise_bytes = state.bytes() / 64;
+        let useful_bytes = new_bytes / 4;
+        let has_changed = state.bytes().abs_diff(self.state_bytes) > noise_bytes.max(useful_bytes);
         let bytes = if is_stuck && !has_changed { self.bytes + new_bytes } else { 0 };
         *self = Self { bytes, unsaved_bytes, state_bytes: state.bytes() };
     }

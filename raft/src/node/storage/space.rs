@@ -41,7 +41,7 @@ pub struct SpaceOptions {
     /// The low limit. If too few voters have this many free bytes, commands that make the state grow are refused. At
     /// least the size of a log segment; 0 turns the check off.
     pub low_bytes: u64,
-    /// The critical limit. If too few voters have this many free bytes, all commands are refused. At most `low_bytes`.
+    /// The critical limit. If too few voters have this many free bytes, all commands but a compaction are refused. At most `low_bytes`.
     pub critical_bytes: u64,
     /// The size of the reserve for starting after the disk was full. It does not count as free; 0 for no reserve.
     pub ballast_bytes: u64,

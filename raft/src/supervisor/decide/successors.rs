@@ -62,19 +62,25 @@ impl Successors {
     /// quorum, so they must have caught up.
     pub(crate) fn promotions(&self, situation: &Situation<'_>) -> Vec<Change> {
         let configuration = situation.configuration;
-        let is_even = configuration.voters.len().is_multiple_of(2);
-        let mut changes = Vec::new();
+        let mut caught_up = Vec::new();
+        let mut behind = Vec::new();
         for &learner in self.learners.intersection(&configuration.learners) {
-            let has_incarnation =
-                configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0);
-            let may_vote = if is_even { has_incarnation } else { situation.caught_up.contains(&learner) };
-            if may_vote && predecessor(learner, configuration, configuration, situation.naming).is_none() {
-                changes.push(Change::Promote(learner));
+            if predecessor(learner, configuration, configuration, situation.naming).is_some() {
+                continue;
+            }
+            if situation.caught_up.contains(&learner) {
+                caught_up.push(learner);
+            } else if configuration.nodes.get(&learner).is_some_and(|member| member.incarnation != 0) {
+                behind.push(learner);
             }
         }
-        let count = if is_even { 1 } else { 2 };
-        changes.truncate(if changes.len() >= count { count } else { 0 });
-        changes
+        if configuration.voters.len().is_multiple_of(2) {
+            return Vec::from_iter(caught_up.first().or(behind.first()).copied().map(Change::Promote));
+        }
+        match caught_up[..] {
+            [first, second, ..] => vec![Change::Promote(first), Change::Promote(second)],
+            _ => Vec::new(),
+        }
     }
 }
 
