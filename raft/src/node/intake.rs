@@ -2,9 +2,9 @@
 
 use super::event_loop::EventLoop;
 use super::follower_room::Room;
+use super::handle::Proposal;
 use super::storage::space::Window;
 use super::storage::spare_space::QuorumSpace;
-use super::write_window::Proposal;
 use crate::core::{Entry, Growth, Index, MachineState, Message, MessageBody, NodeId, Reason, RoleName, Term};
 use crate::state_machine::StateMachine;
 
