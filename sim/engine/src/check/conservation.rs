@@ -137,8 +137,8 @@ pub(crate) struct Checkpoints {
 struct SnapshotFolder {
     newest: Option<PathBuf>,
     last_link: Option<u64>,
-    /// The hash of all snapshot files.
-    hash: u64,
+    /// The hash of each snapshot file.
+    hashes: BTreeSet<u64>,
 }
 
 fn link_number(path: &Path) -> Option<u64> {
@@ -163,7 +163,7 @@ impl Census {
             snapshots.last_link = snapshots.last_link.max(link_number(&path));
             let content = disk.content(&path).unwrap_or_default();
             if folder == "snapshots" && path.extension().is_some_and(|extension| extension == "snap") {
-                snapshots.hash = hash(&(snapshots.hash, &content));
+                snapshots.hashes.insert(hash(&content));
                 snapshots.newest = snapshots.newest.take().max(Some(path.clone()));
             }
             let (kind, is_usable) = match folder {
@@ -218,7 +218,9 @@ pub(crate) struct Conservation {
     finished: BTreeMap<u8, SnapshotFolder>,
     /// For a value and a node: the value's offset in the store's file, when it was last seen there.
     offsets: BTreeMap<(u32, u8), u64>,
-    /// The highest number of a link that each node had when a fault last damaged or removed one of its snapshots.
+    /// For a node and the hash of a snapshot: the highest number of a link when that snapshot was first seen. It has no later link.
+    last_links: BTreeMap<(u8, u64), Option<u64>>,
+    /// For each node: the highest of these numbers among the snapshots that faults have damaged or removed.
     last_link_of_damaged: BTreeMap<u8, Option<u64>>,
     /// The length of each value. Damage to the length in its head can make a copy look like an intact, shorter one.
     lengths: BTreeMap<u32, u64>,
@@ -229,6 +231,9 @@ pub(crate) struct Conservation {
 impl Conservation {
     pub(crate) fn observe(&mut self, census: &Census) {
         for (node, now) in &census.snapshots {
+            for hash in &now.hashes {
+                self.last_links.entry((*node, *hash)).or_insert(now.last_link);
+            }
             let finished = self.finished.entry(*node).or_default();
             if now.newest != finished.newest {
                 *finished = now.clone();
@@ -279,8 +284,10 @@ impl Conservation {
             }
         }
         for (node, folder) in &before.snapshots {
-            if after.snapshots.get(node).is_some_and(|now| now.hash != folder.hash) {
-                self.last_link_of_damaged.insert(*node, folder.last_link);
+            let Some(now) = after.snapshots.get(node) else { continue };
+            for damaged in folder.hashes.difference(&now.hashes) {
+                let highest = self.last_link_of_damaged.entry(*node).or_default();
+                *highest = self.last_links[&(*node, *damaged)].max(*highest);
             }
         }
         // This fault has taken the last file, whether its node could have found the value there or not.
