@@ -26,6 +26,8 @@ fn every_error_names_its_line() {
         (&[r#"{"process":1,"type":"invoke","f":"cas","key":"x","value":"1"}"#], r#""expect" must be"#),
         (&[GET, OK], r#""value" must be a string or null, but is missing"#),
         (&[CAS, OK], r#""succeeded" must be true or false, but is missing"#),
+        (&[PUT, r#"{"process":1,"type":"ok","f":"get"}"#], r#""f" must be that of the invoke"#),
+        (&[PUT, r#"{"process":1,"type":"fail","key":"other"}"#], r#""key" must be that of the invoke"#),
         (&[OK], "process 1 has no open operation"),
         (&[PUT, INFO, INFO], "process 1 has no open operation"),
         (&[PUT, GET], "process 1 already has an open operation"),

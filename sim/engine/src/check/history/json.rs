@@ -62,7 +62,13 @@ impl History {
         }
         let line = Line(serde_json::from_str(text)?);
         let process = line.field("process", "a whole number, 0 or greater", Value::as_u64)?;
-        match line.text("type", "invoke, ok, fail or info")?.to_ascii_lowercase().as_str() {
+        let kind = line.text("type", "invoke, ok, fail or info")?.to_ascii_lowercase();
+        if ["ok", "fail", "info"].contains(&kind.as_str()) {
+            let request = &self.operation(self.open(process)?).request;
+            line.expect_repeated("f", request.name())?;
+            line.expect_repeated("key", request.key())?;
+        }
+        match kind.as_str() {
             "invoke" => self.invoke(process, line.request()?),
             "fail" => self.fail(process),
             "info" => self.info(process),
@@ -131,6 +137,16 @@ impl Line {
             "cas" => Request::Cas { key, expect: self.value("expect")?, value: self.value("value")? },
             _ => return Err(self.wrong("f", "get, put, append, delete or cas")),
         })
+    }
+
+    /// The end of an operation may repeat a field of its `invoke`. If that differs, the events were paired wrongly.
+    fn expect_repeated(&self, field: &'static str, invoked: &str) -> Result<(), Fault> {
+        match self.0.get(field) {
+            Some(value) if !value.is_null() && value != invoked => {
+                Err(self.wrong(field, "that of the invoke"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn text(&self, field: &'static str, expected: &'static str) -> Result<&str, Fault> {
