@@ -178,22 +178,10 @@ impl Repairs<'_> {
             return Ok(());
         }
         raft::internal::task_step("repair/damage-examined").await;
-        let disk = OwnDisk::of(local, node).await?;
-        let from_files = move |reader: &KvReader| {
-            let dir = reader.value_files().0;
-            // A lost store can have a value for which a snapshot has brought a hole.
-            let is_due =
-                |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
-            let is_value_file = |place: Place| !place.is_slow() && place != Place::Remains;
-            let mut left =
-                search(batch, is_due, |wanted| disk.search(is_value_file, wanted, point_of(reader)));
-            // A read that has failed may work again at any time, so this search is repeated for all values.
-            disk.search(|place| place == Place::Remains, &mut left, point_of(reader));
-            Ok(left)
-        };
-        let mut left = read(local, node, from_files).await?;
-        let (members, mut elsewhere) = (node.membership.borrow().configuration.members(), BTreeSet::new());
+        let mut left = search_value_files(local, node, batch).await?;
+        let members = node.membership.borrow().configuration.members();
         let others: Vec<_> = members.into_iter().filter(|member| *member != local.options.id).collect();
+        let mut elsewhere = BTreeSet::new();
         let mut unsure = Vec::new();
         for &member in &others {
             unsure.push(fetch(local, node, member, &mut left, &mut elsewhere).await);
@@ -202,24 +190,7 @@ impl Repairs<'_> {
         if left.is_empty() {
             return Ok(());
         }
-        let disk = OwnDisk::of(local, node).await?;
-        let now = local.clock.now();
-        let from_history = move |reader: &KvReader| {
-            let is_due = |value: &WantedValue| {
-                value
-                    .search
-                    .is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
-            };
-            let mut left =
-                search(left, is_due, |wanted| disk.search(Place::is_slow, wanted, point_of(reader)));
-            // A bad sector in a snapshot lasts until the next one, which cannot be written before the search ends.
-            let overdue = left
-                .iter_mut()
-                .filter(|it| it.unreadable.is_empty() && waited(it, now) >= UNREADABLE_PATIENCE);
-            overdue.for_each(|value| value.may_be_here = false);
-            Ok(left)
-        };
-        let mut left = read(local, node, from_history).await?;
+        left = search_log_and_snapshots(local, node, left).await?;
         for (member, unsure) in others.into_iter().zip(unsure) {
             self.have_searched(local, node, (member, &unsure), &mut left).await;
             elsewhere
@@ -274,6 +245,51 @@ impl Repairs<'_> {
         }
         wanted.retain(|value| !found.contains(&value.position()));
     }
+}
+
+/// Searches the quick places on this disk. Returns the values that are still wanted.
+async fn search_value_files(
+    local: &Local,
+    node: &Attached,
+    batch: Vec<WantedValue>,
+) -> Result<Vec<WantedValue>, ServerReason> {
+    let disk = OwnDisk::of(local, node).await?;
+    let job = move |reader: &KvReader| {
+        let dir = reader.value_files().0;
+        // A lost store can have a value for which a snapshot has brought a hole.
+        let is_due =
+            |value: &WantedValue| value.search.map_or(dir.has_lost_store(), |it| !it.is_exhausted_here);
+        let is_value_file = |place: Place| !place.is_slow() && place != Place::Remains;
+        let mut left = search(batch, is_due, |wanted| disk.search(is_value_file, wanted, point_of(reader)));
+        // A read that has failed may work again at any time, so this search is repeated for all values.
+        disk.search(|place| place == Place::Remains, &mut left, point_of(reader));
+        Ok(left)
+    };
+    read(local, node, job).await
+}
+
+/// Searches the slow places on this disk. Returns the values that are still wanted.
+async fn search_log_and_snapshots(
+    local: &Local,
+    node: &Attached,
+    batch: Vec<WantedValue>,
+) -> Result<Vec<WantedValue>, ServerReason> {
+    let disk = OwnDisk::of(local, node).await?;
+    let now = local.clock.now();
+    let job = move |reader: &KvReader| {
+        let is_due = |value: &WantedValue| {
+            value.search.is_some_and(|it| !it.is_exhausted_here && (it.since.is_none() || !value.may_be_here))
+        };
+        let mut left = search(batch, is_due, |wanted| disk.search(Place::is_slow, wanted, point_of(reader)));
+        // A bad sector in a snapshot lasts until the next one, which cannot be written before the search ends.
+        for value in &mut left {
+            if value.unreadable.is_empty() && waited(value, now) >= UNREADABLE_PATIENCE {
+                value.may_be_here = false;
+            }
+        }
+        Ok(left)
+    };
+    read(local, node, job).await
 }
 
 /// How long ago the first attempt to find a value has failed.
