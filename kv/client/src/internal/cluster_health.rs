@@ -171,11 +171,17 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether a change takes away the last voter whose values are intact. The others may be fetching theirs from it.
+    /// Whether a change takes away the last voter that has a state, or the last one whose values are intact too. The others may be
+    /// fetching theirs from it.
     fn loses_intact_values(&self, dry_run: &DryRun) -> bool {
-        let is_intact = |id| self.members.get(id).is_some_and(|health| !health.has(Obstacle::ValuesDamaged));
-        dry_run.before.voters.iter().any(is_intact)
-            && !dry_run.after.voters.iter().any(is_intact)
+        use Obstacle::{Starting, StateBehind, ValuesDamaged};
+        let loses_last_without = |obstacles: &[Obstacle]| {
+            let passes =
+                |id| self.members.get(id).is_some_and(|health| !obstacles.iter().any(|it| health.has(*it)));
+            dry_run.before.voters.iter().any(passes) && !dry_run.after.voters.iter().any(passes)
+        };
+        (loses_last_without(&[Starting, StateBehind])
+            || loses_last_without(&[Starting, StateBehind, ValuesDamaged]))
             && !raft::mutant!("remove-last-intact")
     }
 
@@ -378,6 +384,7 @@ mod tests {
         };
         assert_eq!(refused(Obstacle::ValuesDamaged, &[1, 2]), [false, true]);
         assert_eq!(refused(Obstacle::ValuesDamaged, &[1, 2, 3]), [false, false]);
+        assert_eq!(refused(Obstacle::StateBehind, &[1, 2]), [false, true]);
         assert_eq!(refused(Obstacle::Unmeasured, &[2]), [false, true]);
     }
 
