@@ -29,6 +29,8 @@ use crate::store::values::{DamagedValue, Outlook};
 
 /// The number of pages that are kept.
 const PAGES_MAX: usize = 16;
+/// With large values, fewer pages are kept.
+const KEPT_BYTES_MAX: usize = 32 << 20;
 /// A watcher may hold a page up to this size before it takes it.
 const HELD_BYTES_MAX: usize = 16 << 10;
 /// How many pages are read at the same time for one stream, and for one connection.
@@ -219,6 +221,9 @@ impl Pages {
         let past = page.past(after).unwrap_or_else(|| Past::Page(Loan::of(&page)));
         let mut kept = self.lock();
         kept.truncate(raft::drawn!(PAGES_MAX) - 1);
+        while kept.iter().map(|page| page.bytes).sum::<usize>() > KEPT_BYTES_MAX {
+            kept.pop_back();
+        }
         kept.push_front(page);
         Ok(past)
     }
