@@ -282,7 +282,7 @@ impl Raft {
     /// # Errors
     /// As for [`propose`](Self::propose).
     pub fn propose_as(&mut self, command: Bytes, growth: Growth) -> Result<LogId, Reason> {
-        self.input(|raft| raft.on_propose(command, Some(growth)))
+        self.input(|raft| raft.on_propose(command, space::SpaceCheck::For(growth)))
     }
 
     /// Starts a membership change if this node leads. It can change several members at once, and uses a joint

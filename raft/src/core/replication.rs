@@ -27,7 +27,8 @@ use super::quorum;
 use super::ready::{LogRead, LogReader};
 use super::role::{Leader, Role};
 use super::shared::Shared;
-use super::types::{Entry, Growth, Index, LogId, NodeId, Payload, Space};
+use super::space::SpaceCheck;
+use super::types::{Entry, Index, LogId, NodeId, Payload, Space};
 
 impl Raft {
     /// Starts leading, with a no-op as the first entry. It commits what earlier terms left (§3.6.2), and tells the
@@ -70,16 +71,14 @@ impl Raft {
     /// followers), on committed but unapplied entries (a slow state machine), and on the disk space of a quorum
     /// (`space`). The first three are distances between positions in the log, so there is no quota that could leak
     /// (cockroach#27774).
-    ///
-    /// Without a `growth`, the space of the quorum is not checked.
-    pub(super) fn on_propose(&mut self, command: Bytes, growth: Option<Growth>) -> Result<LogId, Reason> {
+    pub(super) fn on_propose(&mut self, command: Bytes, space: SpaceCheck) -> Result<LogId, Reason> {
         let Role::Leader(leader) = &self.role else {
             return Err(Reason::NotLeader { leader: self.leader() });
         };
         if let Some(transfer) = leader.transfer {
             return Err(Reason::Transferring { to: transfer.to });
         }
-        if let Some(growth) = growth
+        if let SpaceCheck::For(growth) = space
             && !self.has_quorum_space(leader, growth)
         {
             return Err(Reason::NoSpace { growth, full: self.without_space(growth) });

@@ -29,6 +29,14 @@ use super::quorum;
 use super::role::{Leader, Role};
 use super::types::{Growth, NodeId, Space};
 
+/// Whether a proposal needs a quorum with disk space.
+#[derive(Clone, Copy)]
+pub(super) enum SpaceCheck {
+    For(Growth),
+    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a node knows a compaction"))]
+    Skipped,
+}
+
 impl Raft {
     /// Reports this node's free disk space. Until then, it counts as [`Space::Ample`].
     pub fn report_space(&mut self, space: Space) {
@@ -41,7 +49,7 @@ impl Raft {
         &mut self,
         command: bytes::Bytes,
     ) -> Result<super::LogId, super::Reason> {
-        self.input(|raft| raft.on_propose(command, None))
+        self.input(|raft| raft.on_propose(command, SpaceCheck::Skipped))
     }
 
     /// Says whether this node's last report of its space lacks so much of its data that it says nothing.

@@ -22,18 +22,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let MessageBody::AppendEntries { entries, commit, .. } = &mut message.body {
             self.voter_space.leader_committed(message.term, *commit);
             if !entries.is_empty() {
-                let unapplied_bytes = self.log_sizes.bytes_between(
-                    &self.raft,
-                    self.storage.applied().index,
-                    self.raft.commit(),
-                );
-                if self.storage.log_outruns_applying(unapplied_bytes) {
-                    return self.lag.dropped_append(*commit);
-                }
-                if entries[0].index <= *commit {
-                    entries.truncate(self.count_for_catch_up(entries));
-                }
-                entries.truncate(self.storage.admit_entries(entries, *commit, self.raft.space()));
+                entries.truncate(self.count_admitted(entries, *commit));
                 if entries.is_empty() {
                     return self.lag.dropped_append(*commit);
                 }
@@ -45,6 +34,20 @@ impl<S: StateMachine> EventLoop<S> {
         self.step(message);
         self.update_unmeasured();
         self.report_room();
+    }
+
+    /// How many of a leader's entries this follower takes now. Three things can hold them back: its state machine, its next
+    /// measurement of the free space, and that space itself. The leader has committed the entries up to `commit`.
+    fn count_admitted(&mut self, mut entries: &[Entry], commit: Index) -> usize {
+        let applied = self.storage.applied().index;
+        let unapplied_bytes = self.log_sizes.bytes_between(&self.raft, applied, self.raft.commit());
+        if self.storage.log_outruns_applying(unapplied_bytes) {
+            return 0;
+        }
+        if entries[0].index <= commit {
+            entries = &entries[..self.count_for_catch_up(entries)];
+        }
+        self.storage.admit_entries(entries, commit, self.raft.space())
     }
 
     /// The size of the entries up to `through` that the newest measurement of the free space has not counted.
@@ -116,20 +119,12 @@ impl<S: StateMachine> EventLoop<S> {
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
             let Proposal { command, rewrite_disk_bytes, is_compaction, waiter, .. } = proposal;
-            let proposed = if self.is_fenced() {
-                Err(Reason::NotLeader { leader: None })
-            } else if growth == Growth::Grows
-                && let Some(reason) = self.refusal_for_lack_of_room()
-            {
-                Err(reason)
-            } else if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, rewrite_disk_bytes) {
-                Err(reason)
-            } else if is_too_large {
-                Err(Reason::NoSpace { growth, full: [self.options.core.id].into() })
-            } else if is_compaction && self.storage.has_room_for_compaction() {
-                self.raft.propose_despite_space(command)
-            } else {
-                self.raft.propose_as(command, growth)
+            let proposed = match self.refusal(growth, rewrite_disk_bytes, is_too_large) {
+                Some(reason) => Err(reason),
+                None if is_compaction && self.storage.has_room_for_compaction() => {
+                    self.raft.propose_despite_space(command)
+                }
+                None => self.raft.propose_as(command, growth),
             };
             match proposed {
                 Ok(id) => {
@@ -147,6 +142,22 @@ impl<S: StateMachine> EventLoop<S> {
         if self.window.waiting() > 0 {
             self.storage.measure_soon();
         }
+    }
+
+    /// Why a proposal that has waited for its turn does not go to the core. `is_too_large`: it fits into no write window.
+    fn refusal(&self, growth: Growth, rewrite_disk_bytes: u64, is_too_large: bool) -> Option<Reason> {
+        if self.is_fenced() {
+            return Some(Reason::NotLeader { leader: None });
+        }
+        if growth == Growth::Grows
+            && let Some(reason) = self.refusal_for_lack_of_room()
+        {
+            return Some(reason);
+        }
+        if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, rewrite_disk_bytes) {
+            return Some(reason);
+        }
+        is_too_large.then(|| Reason::NoSpace { growth, full: [self.options.core.id].into() })
     }
 
     /// Notes whether the followers have room again, and returns the window for the next proposal.

@@ -67,7 +67,7 @@ pub(super) struct FullMember {
 }
 
 impl FullMember {
-    /// Checks rules 2 and 3.
+    /// Checks rules 2 and 4.
     pub(super) fn confirmation(
         &self,
         voters: &Configuration,

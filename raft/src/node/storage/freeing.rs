@@ -104,7 +104,13 @@ impl<S: StateMachine> Storage<S> {
             let is_stuck = self.space.is_low()
                 && self.snapshots.taking_bytes() == 0
                 && !self.snapshots.fits_to_free(&self.space);
+            let was_too_long = self.futile_log.is_too_long(self.space.low_bytes());
             self.futile_log.surveyed(state, self.snapshots.unsaved_bytes(), is_stuck);
+            if self.futile_log.is_too_long(self.space.low_bytes()) && !was_too_long {
+                tracing::warn!(
+                    "this member reports critical disk space, because its log grows and no snapshot fits; compact the history, or make space"
+                );
+            }
         }
         if !crate::mutant!("idle-log-kept") {
             self.compact_log(status);
@@ -130,7 +136,9 @@ impl<S: StateMachine> Storage<S> {
         // space, it would fill the disks of the members that the quorum really needs. After a discard, its measurement says that.
         let is_stuck =
             self.snapshot_lacks_space() && self.next_state.is_none() && !crate::mutant!("stuck-member-ample");
-        Some(if is_stuck { space.max(Space::Low) } else { space })
+        // A measurement does not show a user's quota. Only the writes that it has refused do.
+        let is_waiting = self.is_log_postponed || self.checkpoints.lacks_space();
+        Some(if is_stuck || is_waiting { space.max(Space::Low) } else { space })
     }
 
     /// What the running snapshot and the checkpoints have yet to write.

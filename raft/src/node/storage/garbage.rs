@@ -74,20 +74,24 @@ pub(super) struct FutileLog {
     bytes: u64,
     /// The log after the newest snapshot, at the last survey.
     unsaved_bytes: u64,
-    /// The size of the state then.
+    /// The size of the state before the first of these bytes. So many small deletes or compactions add up.
     state_bytes: u64,
 }
 
 impl FutileLog {
     /// `is_stuck`: space is low, and a snapshot does not fit.
     pub(super) fn surveyed(&mut self, state: StateSize, unsaved_bytes: u64, is_stuck: bool) {
-        let new_bytes = unsaved_bytes.saturating_sub(self.unsaved_bytes);
+        self.bytes += unsaved_bytes.saturating_sub(self.unsaved_bytes);
+        self.unsaved_bytes = unsaved_bytes;
         // The size of the state is an estimate, so a small part of it is noise. A useful command changes it by a good part of its own size.
         let noise_bytes = state.bytes() / 64;
-        let useful_bytes = new_bytes / 4;
-        let has_changed = state.bytes().abs_diff(self.state_bytes) > noise_bytes.max(useful_bytes);
-        let bytes = if is_stuck && !has_changed { self.bytes + new_bytes } else { 0 };
-        *self = Self { bytes, unsaved_bytes, state_bytes: state.bytes() };
+        let useful_bytes = self.bytes / 4;
+        let has_grown = state.bytes() > self.state_bytes + noise_bytes.max(useful_bytes);
+        let has_shrunk = state.bytes() + noise_bytes < self.state_bytes;
+        if !is_stuck || has_grown || has_shrunk {
+            self.bytes = 0;
+            self.state_bytes = state.bytes();
+        }
     }
 
     /// Whether it has taken a quarter of the low limit.
@@ -148,6 +152,10 @@ mod tests {
         assert!(!is_too_long(&[(1_000, 0, false), (1_000, 500, false), (1_000, 560, true)]), "earlier log");
         assert!(!is_too_long(&[(1_000, 0, true), (1_100, 200, true)]), "deletes add tombstones");
         assert!(!is_too_long(&[(1_000, 0, true), (1_000, 200, true), (500, 210, true)]), "a compaction");
+        let small_deletes = Vec::from_iter((0..10).map(|step| (1_000 + 10 * step, 20 * step, true)));
+        assert!(!is_too_long(&small_deletes));
+        let small_compactions = [(1_000, 0, true), (1_000, 200, true), (990, 201, true), (980, 202, true)];
+        assert!(!is_too_long(&small_compactions));
     }
 
     #[test]
