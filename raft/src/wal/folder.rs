@@ -299,13 +299,24 @@ impl Folder {
         remove::file(&*self.disk, path, by).during("remove", path)
     }
 
+    /// On some file systems a new name needs space, which nothing can reserve. So the log of a data directory uses its ballast.
+    fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
+        let rename = || self.disk.rename(from, to);
+        match self.dir.parent() {
+            Some(data_dir) if self.dir.ends_with(datadir::LOGS) && !mutant!("rename-without-ballast") => {
+                datadir::using_ballast(&*self.disk, data_dir, rename)
+            }
+            _ => rename(),
+        }
+    }
+
     /// Records the extent of the log, durably.
     pub(super) fn record(&mut self, extent: Extent) -> Result<(), WalError> {
         if self.extent == Some(extent) {
             return Ok(());
         }
         let path = self.dir.join(extent.name());
-        let renamed = self.extent.map(|old| self.disk.rename(&self.dir.join(old.name()), &path));
+        let renamed = self.extent.map(|old| self.rename(&self.dir.join(old.name()), &path));
         match renamed.unwrap_or_else(|| Err(ErrorKind::NotFound.into())) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 match self.disk.open(&path, OpenMode::CreateNew) {
@@ -385,7 +396,7 @@ impl Folder {
         let bytes = file.len().during("get the length of", &from)?;
         file.write_at(head, 0).during("write the header of", &from)?;
         file.sync_data().during("sync", &from)?;
-        self.disk.rename(&from, path).during("rename", &from)?;
+        self.rename(&from, path).during("rename", &from)?;
         Ok((file, bytes))
     }
 
@@ -411,7 +422,7 @@ impl Folder {
         } else if self.spares.len() < self.options.recycled_max && bytes == self.options.segment_bytes {
             let spare = self.dir.join(format!("{:016x}{SPARE_SUFFIX}", self.next_spare));
             self.next_spare += 1;
-            self.disk.rename(&path, &spare).during("rename", &path)?;
+            self.rename(&path, &spare).during("rename", &path)?;
             self.spares.push_back(Spare { path: spare, bytes });
         } else {
             self.remove(&path, by)?;

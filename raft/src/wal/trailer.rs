@@ -15,7 +15,8 @@
 //! Both checksums continue from that of the header, so data from a file's earlier use is invalid.
 //!
 //! # An invalid trailer
-//! After the first sync of a segment, and before anything in it is acknowledged, the extent records that it has a trailer. A trailer lies
+//! After the first sync of a segment, and before anything in it is acknowledged, the extent records that it has a trailer; on a full disk, a
+//! later sync may do that. A trailer lies
 //! within one sector, so no crash tears it, and a write that fails halfway spoils only one of its two copies. So from then on an invalid
 //! trailer is damage, which may have taken the last records too.
 //!

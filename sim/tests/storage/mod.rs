@@ -12,6 +12,7 @@ mod snapshot;
 mod value_tables;
 mod wal_crash;
 mod wal_damage;
+mod wal_full;
 mod wal_model;
 mod wal_reader;
 mod wal_repair;

@@ -92,6 +92,8 @@ struct DiskState {
     store_bytes: u64,
     /// How many more writes below a folder of this name get their space before another program takes the rest.
     fills_after: Option<(&'static str, u64)>,
+    /// How many more renames succeed before another program takes all space, and the next one fails for lack of it.
+    renames_left: Option<u64>,
 }
 
 impl SimDisk {
@@ -115,6 +117,7 @@ impl SimDisk {
             capacity: CAPACITY_BYTES,
             store_bytes: 0,
             fills_after: None,
+            renames_left: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -185,6 +188,11 @@ impl SimDisk {
         let mut state = self.state.lock();
         state.capacity = bytes.map_or(CAPACITY_BYTES, |bytes| state.used_bytes() + bytes);
         state.fills_after = None;
+    }
+
+    /// Another program takes all free space just before a rename, which fails, as it can on a copy-on-write file system.
+    pub fn fill_after_renames(&self, renames: u64) {
+        self.state.lock().renames_left = Some(renames);
     }
 
     /// Another program takes all free space in the middle of a job: when the files below `folder` have grown `writes` more times, and
@@ -434,7 +442,15 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.state.lock().whole_or_not(Call::Name, to, |tree, call| tree.rename(from, to, call))
+        let mut state = self.state.lock();
+        match state.renames_left.take() {
+            Some(0) => {
+                state.capacity = state.used_bytes();
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            left => state.renames_left = left.map(|left| left - 1),
+        }
+        state.whole_or_not(Call::Name, to, |tree, call| tree.rename(from, to, call))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
