@@ -184,7 +184,9 @@ fn a_clean_start_logs_no_warnings() {
         let log = std::fs::read_to_string(dir.path().join(format!("n{id}.log"))).unwrap();
         // These report a busy machine.
         let is_delay = |line: &str| line.contains(" slow request ") || line.contains(" did not run for ");
-        let warns = log.lines().any(|line| line.contains(" WARN ") && !is_delay(line));
+        // The nodes inherit the variables that control the tests.
+        let is_inherited = |line: &str| line.contains("RAFTKV_") && line.contains("no setting has that name");
+        let warns = log.lines().any(|line| line.contains(" WARN ") && !is_delay(line) && !is_inherited(line));
         assert!(log.contains(" INFO ") && !warns && !log.contains(" ERROR "), "{log}");
     }
     local.stop();

@@ -13,6 +13,7 @@ pub(super) mod restored;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod variables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -228,15 +229,13 @@ pub(crate) fn as_for_etcd(
     while let Some(at) = args.windows(2).position(is_empty) {
         args.drain(at..at + 2);
     }
-    let is_given = |args: &[OsString], flag: &str| {
-        args.iter().filter_map(|arg| arg.to_str()?.strip_prefix("--")).any(|arg| name_of(arg) == flag)
-    };
     for (variable, value) in variables {
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
-        let flag = name.to_lowercase().replace('_', "-");
-        // etcd does not have this one, but images of etcd do. Ignoring it would leave the keys open to everybody.
-        let is_known = flags.contains(&flag) || flag == "root-password-file";
-        if !value.is_empty() && is_known && !is_given(&args, &flag) {
+        let flag = variables::flag_name(name);
+        if !value.is_empty()
+            && variables::is_taken_from_etcd(&flag, &flags)
+            && !variables::is_given(&flag, &args, command)
+        {
             args.push(format!("--{flag}={value}").into());
         }
     }
@@ -276,12 +275,12 @@ impl EtcdArgs {
         for key in &self.unknown_keys {
             tracing::warn!("the key `{key}` of the configuration file is unknown; it is ignored, as in etcd");
         }
-        for flag in ["backup-dir", "backup-interval", "backup-keep", "cluster-id", "guard-backups"] {
-            let variable = format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
-            if std::env::var_os(&variable).is_some_and(|value| !value.is_empty()) {
-                tracing::warn!(
-                    "{variable} is ignored, because it may be meant for another program; use --{flag}"
-                );
+        let command = super::serve_command();
+        for (variable, value) in std::env::vars_os() {
+            if let Some(reason) = variables::why_ignored(&variable.to_string_lossy(), &command)
+                && !value.is_empty()
+            {
+                tracing::warn!("{} is ignored, because {reason}", variable.display());
             }
         }
         for (flag, reason) in &self.without_effect.0 {
@@ -408,6 +407,11 @@ impl EtcdArgs {
             let Some((name, url)) = member.split_once('=').filter(|(_, url)| !url.trim().is_empty()) else {
                 return wrong(format!("--{flag}: {member:?} is not NAME=URL"));
             };
+            if list::is_comment(name) {
+                return wrong(format!(
+                    "--{flag}: {member:?} looks like a comment, whose end is unknown; remove it"
+                ));
+            }
             // A member with several URLs is listed several times.
             let urls = listed.entry(name.trim().to_owned()).or_default();
             *urls = address::join([urls.as_str(), &url_list(&format!("--{flag}"), url, Forms::Url)?]);

@@ -15,7 +15,7 @@ pub(crate) fn read_password(path: &Path) -> Result<String, ConfigError> {
         )));
     }
     let whole = text.trim_end_matches('\n');
-    let password = if whole.contains('\n') { without_blank_lines(whole) } else { whole.to_owned() };
+    let password = without_blank_lines(whole);
     if password != whole {
         tracing::warn!(
             "the blank lines in {} are ignored; a password that release 0.3.0 has set from this file still contains them",

@@ -74,10 +74,18 @@ impl EtcdArgs {
     }
 }
 
+/// What begins a comment in the place of a name.
+const COMMENT_SIGNS: [&str; 3] = ["#", ";", "//"];
+
+pub(super) fn is_comment(entry: &str) -> bool {
+    COMMENT_SIGNS.iter().any(|sign| entry.trim_start().starts_with(sign))
+}
+
 /// Whether an entry of the flag is `#NAME=URL`. In a YAML file, such a line inside a value becomes a part of it. Any other comment has no
-/// known end there, and may be followed by a member.
+/// known end there, and may be followed by a member, so it is refused.
 pub(super) fn is_commented_out(entry: &str) -> bool {
-    entry.trim().strip_prefix('#').is_some_and(|rest| !rest.trim().contains(char::is_whitespace))
+    let rest = COMMENT_SIGNS.iter().find_map(|sign| entry.trim().strip_prefix(sign));
+    rest.is_some_and(|rest| !rest.trim().contains(char::is_whitespace))
 }
 
 /// A `#` within a name is a part of it.
@@ -94,8 +102,7 @@ fn without_comment(line: &str) -> &str {
 fn without_disabled_entries(line: &str) -> &str {
     let mut end = 0;
     for entry in line.split_inclusive(',') {
-        let name = entry.trim_start();
-        if name.starts_with(';') || name.starts_with("//") {
+        if is_comment(entry) {
             break;
         }
         end += entry.len();
@@ -141,7 +148,8 @@ mod tests {
     fn an_entry_of_the_flag_can_be_commented_out() {
         let expected = config("--name b --initial-cluster a=http://a:1,b=http://b:1").unwrap();
         assert_eq!(
-            config("--name b --initial-cluster a=http://a:1,#x=http://x:1,b=http://b:1").unwrap(),
+            config("--name b --initial-cluster a=http://a:1,#x=http://x:1,;y=http://y:1,b=http://b:1")
+                .unwrap(),
             expected
         );
     }
@@ -151,6 +159,9 @@ mod tests {
         assert!(super::is_commented_out("\n# x=http://x:1\n"));
         assert!(!super::is_commented_out("# rack 2\nb=http://b:1"));
         assert!(!super::is_commented_out("#rack2 b=http://b:1"));
+        let initial_cluster = Some("a=http://a:1,\n# rack 2\nb=http://b:1".to_owned());
+        let error = super::EtcdArgs { initial_cluster, ..Default::default() }.listed().unwrap_err();
+        assert!(error.to_string().contains("looks like a comment"), "{error}");
     }
 
     #[test]

@@ -121,6 +121,9 @@ impl EtcdArgs {
             Founders::JoinedByListed => {}
             Founders::OnlyItself => {
                 // Its own flags know best how it is reached.
+                if self.initial_advertise_peer_urls.is_none() {
+                    self.initial_advertise_peer_urls = restore.listed.get(&restore.own_name).cloned();
+                }
                 self.initial_cluster = None;
                 self.initial_cluster_file = None;
             }
