@@ -148,7 +148,7 @@ fn a_new_member_refuses_clients_until_it_has_applied_its_joining() {
 }
 
 #[test]
-fn with_peer_tls_only_a_node_with_a_trusted_certificate_is_added() {
+fn with_peer_tls_only_a_node_with_a_trusted_certificate_is_added_or_recovers() {
     let tls = ["--peer-trusted-ca-file=own.ca", "--peer-cert-file=own.pem", "--peer-key-file=own.key"];
     let mut pods = Pods::started(&[&["--self-healing"], &tls[..]].concat());
     let former = pods.member(2);
@@ -161,6 +161,13 @@ fn with_peer_tls_only_a_node_with_a_trusted_certificate_is_added() {
     pods.processes[2] = None;
     pods.start(2, &[]);
     pods.wait_for_voters(3, &[former]);
+
+    // Without a trusted certificate, a member must not take the others for lost.
+    pods.processes[2] = None;
+    pods.start(2, &["--peer-cert-file=other.pem", "--peer-key-file=other.key", "--force-new-cluster"]);
+    assert!(pods.refusal(2).contains("cannot be asked"), "{}", pods.log(2));
+    let refused = raftkv(&["recover", "--apply", pods.volume(2).to_str().unwrap()], "");
+    assert!(code(&refused) == 2 && stderr(&refused).contains("cannot be asked"), "{}", stderr(&refused));
 }
 
 #[test]

@@ -59,6 +59,7 @@ use crate::transport::handshake::{AcceptedNodes, Answer, Hello, Purpose, Refusal
 use crate::transport::incoming_handshakes::IncomingHandshakes;
 use crate::transport::support::{Backoff, Tasks, run_on};
 
+pub(crate) use prober::ProbeRound;
 pub use prober::{NO_ID, Prober, Recognition};
 pub use responder::ProbeResponder;
 

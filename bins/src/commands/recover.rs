@@ -61,7 +61,20 @@ pub(crate) fn expect_dir(dir: &Path) -> Result<(), Failure> {
     crate::config::check_address_space()?;
     crate::owner::expect_readable(dir)?;
     crate::owner::create_lock_for_owner(dir);
+    mention_quarantines(dir);
     Ok(())
+}
+
+/// A member that has quarantined its files looks empty until it has joined again. They may be the last copy of the data.
+fn mention_quarantines(dir: &Path) {
+    for name in RealDisk.list(dir).unwrap_or_default() {
+        if datadir::is_quarantine(&name) {
+            eprintln!(
+                "{} has this member's earlier files, which are not read. If no member has newer data, give that folder instead",
+                dir.join(name).display()
+            );
+        }
+    }
 }
 
 /// The data directory for a recovery, and the directory of its temporary store if that is elsewhere. With small values, a disk that
@@ -153,8 +166,8 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
         None => print(b"Nothing was changed. To carry this out, add --apply.")?,
         Some(cluster) => print(
             format!(
-                "Recovered as cluster {cluster}. Make sure that the old cluster has no majority: members with peer TLS could not \
-                 be asked, and this member stops them. Start member {member} on {dir} with its usual settings. Then add the others \
+                "Recovered as cluster {cluster}. Make sure that the old cluster has no majority: this member stops \
+                 the old ones when it reaches them. Start member {member} on {dir} with its usual settings. Then add the others \
                  as new members, with empty data directories. Keep their old files: they may have writes that this cluster \
                  lacks."
             )
@@ -177,7 +190,7 @@ fn failed_to_apply(error: RecoveryError, plan: &Plan) -> Failure {
     }
 }
 
-/// The recovered member would stop a cluster that works. This command has no certificate, so members with TLS do not answer it.
+/// The recovered member would stop a cluster that works. This command has no certificate, so members with TLS must be stopped.
 async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
     let peers = Arc::new(PeerNet { net: NodeNet::default(), uses_tls: false });
     let inquirer = Inquirer::new(Arc::new(RealClock), peers, PeerOptions::default());
@@ -186,6 +199,9 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
     let advice = match objection {
         Objection::Majority { .. } | Objection::Led { .. } => {
             "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
+        }
+        Objection::Unidentified { .. } => {
+            "this command has no certificate, so stop all members first. Or start this one with --force-new-cluster, which uses its TLS settings"
         }
         _ => {
             "`raftkv conflict` compares this directory with the other side, and says how to go on with either"

@@ -28,6 +28,7 @@ use raft::node::RaftHandle;
 use raft::snapshot::{SnapshotFile, open_backup};
 
 use crate::commands::snapshot::part::{PART_SUFFIX, Part, at};
+use crate::commands::snapshot::{BackupFile, saved_at};
 use crate::commands::status::size;
 use crate::config::{BackupSchedule, NodeConfig};
 use crate::failure::Failure;
@@ -255,14 +256,15 @@ impl Backups {
 /// The time in the name of a backup.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// What the name of a scheduled backup says.
+/// A backup in the folder of the schedule.
 pub(super) struct Named {
     pub(super) path: PathBuf,
     pub(super) cluster: u128,
     pub(super) saved_at: Timestamp,
 }
 
-/// The newest scheduled backup in `dir` that is not from one of the `ignored` clusters. A damaged or packed one counts too.
+/// The newest backup in `dir` that is not from one of the `ignored` clusters. A damaged or packed one is known by its name, and a
+/// renamed one by its header.
 pub(super) fn newest_of_any_cluster(dir: &Path, ignored: &[u128]) -> Result<Option<Named>, Failure> {
     let parse = |name: &String| {
         let (stem, end) = name.strip_prefix("raftkv-")?.split_once(".snap")?;
@@ -276,8 +278,19 @@ pub(super) fn newest_of_any_cluster(dir: &Path, ignored: &[u128]) -> Result<Opti
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         names => names.map_err(at(dir))?,
     };
-    let backups = names.iter().filter_map(parse).filter(|backup| !ignored.contains(&backup.cluster));
-    Ok(backups.max_by_key(|backup| backup.saved_at))
+    let backups = names.iter().filter_map(|name| parse(name).or_else(|| read_header(&dir.join(name))));
+    Ok(backups.filter(|backup| !ignored.contains(&backup.cluster)).max_by_key(|backup| backup.saved_at))
+}
+
+fn read_header(path: &Path) -> Option<Named> {
+    // Opening a pipe would block. An unfinished file cannot be restored.
+    if !path.is_file() || path.to_string_lossy().ends_with(PART_SUFFIX) {
+        return None;
+    }
+    let file = BackupFile::plain(path);
+    let (label, _) = open_backup(&file.disk, path).ok()?;
+    let saved_at = saved_at(&file).unwrap_or(Timestamp::UNIX_EPOCH);
+    Some(Named { path: path.to_owned(), cluster: label.cluster, saved_at })
 }
 
 /// The backups of one cluster in a directory. All methods block.

@@ -7,7 +7,7 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
-use raft::supervisor::decide::{BootstrapIntent, may_start_without_list};
+use raft::supervisor::decide::{BackupOrigin, BootstrapIntent, is_restore_outdated, may_start_without_list};
 use raft::supervisor::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 
 use super::backups::{Named, newest_of_any_cluster};
@@ -149,14 +149,20 @@ fn explain_guard(name: &str, Named { path, cluster, .. }: &Named, abandoned: &[u
     )
 }
 
-/// An option that was left on must not bring back the same file after the next disaster.
 fn expect_no_later_cluster(
     file: &BackupFile,
     newest: Option<Named>,
     abandoned: &[u128],
 ) -> Result<(), Failure> {
-    let cluster = open_backup(&file.disk, &file.path).ok().map(|(label, _)| label.cluster);
-    match newest.filter(|it| Some(it.cluster) != cluster && Some(it.saved_at) >= saved_at(file)) {
+    let named = BackupOrigin {
+        cluster: open_backup(&file.disk, &file.path).ok().map(|(label, _)| label.cluster),
+        saved_at_seconds: saved_at(file).map(jiff::Timestamp::as_second),
+    };
+    let origin = |it: &Named| BackupOrigin {
+        cluster: Some(it.cluster),
+        saved_at_seconds: Some(it.saved_at.as_second()),
+    };
+    match newest.filter(|it| is_restore_outdated(named, origin(it))) {
         None => Ok(()),
         Some(Named { path, cluster, .. }) => Err(Failure::NotDone(format!(
             "{} is not restored, because {} is from another cluster and may be newer. Name that file in --restore (in the Helm \

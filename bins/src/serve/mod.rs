@@ -283,6 +283,22 @@ async fn stdin_ends() {
     while stdin.read(&mut ignored).await.is_ok_and(|n| n > 0) {}
 }
 
+fn warn_about_data_dir(dir: &Path) {
+    if let Some(warning) = crate::owner::warning(dir) {
+        tracing::warn!("{warning}");
+    }
+    for name in [raft::datadir::LOGS, raft::datadir::SNAPSHOTS, raft::datadir::STORE] {
+        let path = dir.join(name);
+        if path.is_symlink() {
+            tracing::warn!(
+                "{} is a symbolic link, but a data directory belongs on one disk: the free space of another is not measured, and a \
+                 recovery or a rejoin replaces the link by a folder",
+                path.display()
+            );
+        }
+    }
+}
+
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     if args.version {
         // Scripts look for etcd's first line.
@@ -301,9 +317,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
     args.etcd.open_logs_and_warn(&config.tls);
-    if let Some(warning) = crate::owner::warning(&config.data_dir) {
-        tracing::warn!("{warning}");
-    }
+    warn_about_data_dir(&config.data_dir);
     for address in config.addresses_without_certificates() {
         let url = address::url(address, "http");
         tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");

@@ -77,6 +77,10 @@ fn old_members_join_a_recovered_cluster_that_has_their_writes() {
     let cluster = pods.recover(2);
     pods.start(2, &[]);
     pods.expect_key("k");
+    // Without its list, an old member cannot join, but must remember that it is fenced.
+    pods.start(0, &["--initial-cluster-file=absent"]);
+    pods.refusal(0);
+    assert!(pods.volume(0).join("CONFLICT").exists(), "{}", pods.log(0));
     (0..2).for_each(|pod| pods.start(pod, &[]));
     pods.wait("they move their files", || {
         (0..2).all(|pod| pods.volume(pod).join(format!("removed-{}/logs", pod + 1)).exists()).then_some(())

@@ -1,6 +1,7 @@
 //! Questions to a node whose id is not known, by its address. None of them changes anything.
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 use crate::clock::SharedClock;
 use crate::core::NodeId;
@@ -8,7 +9,7 @@ use crate::identity::Identity;
 use crate::lineage;
 use crate::net::SharedNet;
 use crate::snapshot::Origin;
-use crate::supervisor::decide::{Parent, ProbedPeer};
+use crate::supervisor::decide::{Parent, ProbedPeer, Rejections};
 use crate::transport::dial::{DialError, dial};
 use crate::transport::handshake::{Answer, Hello, Location, Purpose, Refusal};
 use crate::transport::{Found, PeerOptions, Probe, find};
@@ -27,6 +28,20 @@ pub enum Recognition {
     OtherDisk,
     /// A committed configuration has removed the node's id.
     Removed,
+}
+
+/// The result of probing several addresses once. Silent ones are left out.
+#[derive(Default)]
+pub(crate) struct ProbeRound {
+    /// Each node that has answered, with its context.
+    pub(crate) answers: Vec<(ProbedPeer, Bytes)>,
+    pub(crate) rejections: Rejections,
+}
+
+impl ProbeRound {
+    pub(crate) fn peers(&self) -> Vec<ProbedPeer> {
+        self.answers.iter().map(|(peer, _)| peer.clone()).collect()
+    }
 }
 
 /// Asks nodes at their addresses for peers.
@@ -49,12 +64,16 @@ impl Prober {
     /// # Errors
     /// No node answers there.
     pub async fn identify(&self, address: &str) -> Result<Probe, String> {
+        self.ask_identity(address).await.map_err(|error| error.to_string())
+    }
+
+    async fn ask_identity(&self, address: &str) -> Result<Probe, DialError> {
         let (cluster, purpose) = (None, Purpose::Probe);
         let hello =
             Hello { cluster, member: NO_ID, incarnation: 0, address: String::new(), to: NO_ID, purpose };
-        match self.ask(address, &hello).await.map_err(|error| error.to_string())? {
+        match self.ask(address, &hello).await? {
             Answer::Probed(probe) => Ok(probe),
-            _ => Err(INVALID.to_owned()),
+            _ => Err(DialError::Mismatch(INVALID.to_owned())),
         }
     }
 
@@ -99,11 +118,36 @@ impl Prober {
         address: &str,
         own: Option<(&Identity, &str)>,
     ) -> Result<(ProbedPeer, Bytes), String> {
+        self.probe(address, own).await.map_err(|error| error.to_string())
+    }
+
+    /// Probes all addresses at once, without an identity.
+    pub(crate) async fn probe_all(&self, addresses: &[String]) -> ProbeRound {
+        let results = join_all(addresses.iter().map(|address| self.probe(address, None))).await;
+        let mut round = ProbeRound::default();
+        for (address, result) in addresses.iter().zip(results) {
+            match result {
+                Ok(answer) => round.answers.push(answer),
+                Err(error) if error.is_rejection() && !crate::mutant!("rejection-is-silence") => {
+                    round.rejections.insert(address.clone(), error.explain(NO_ID, NO_ID));
+                }
+                Err(_) => {}
+            }
+        }
+        round
+    }
+
+    async fn probe(
+        &self,
+        address: &str,
+        own: Option<(&Identity, &str)>,
+    ) -> Result<(ProbedPeer, Bytes), DialError> {
         let ours = own.and_then(|(identity, _)| Some(identity.cluster.as_ref()?.cluster));
         // Release 0.2.0 cannot tell more than a probe. Only a second failure shows that the node has not just restarted.
         let mut is_last = false;
         loop {
-            let Probe { member: id, cluster, empty, joining, context, .. } = self.identify(address).await?;
+            let Probe { member: id, cluster, empty, joining, context, .. } =
+                self.ask_identity(address).await?;
             let is_recovering = joining && cluster.is_some();
             let mut peer = ProbedPeer {
                 is_empty: empty,
@@ -116,7 +160,7 @@ impl Prober {
             if let Some(own) = own.filter(|_| cluster == ours) {
                 // A cluster that has just been recovered there would say the same.
                 peer.says_removed = self.recognition((id, address), own).await == Ok(Recognition::Removed)
-                    && self.identify(address).await?.cluster == ours;
+                    && self.ask_identity(address).await?.cluster == ours;
                 if !peer.says_removed {
                     return Ok((peer, context));
                 }
@@ -133,7 +177,7 @@ impl Prober {
                     // A peer that has stopped during the probe looks like 0.2.0, whose word on a removal is believed unchecked.
                     // So check that it still answers.
                     if peer.says_removed {
-                        self.identify(address).await?;
+                        self.ask_identity(address).await?;
                     }
                     return Ok((ProbedPeer { is_old: true, ..peer }, context));
                 }

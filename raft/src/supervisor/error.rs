@@ -1,6 +1,6 @@
 //! Why a member does not start, or does not go on.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -177,6 +177,9 @@ pub enum PrepareError {
         /// Where a member answers.
         address: String,
     },
+    /// It is told to bootstrap a cluster without a listed node, which rejects its handshake.
+    #[error("{0}; correct this member's TLS settings for peers, or stop that node first")]
+    Unidentified(Objection),
     /// Its list was half-written, and it would bootstrap a cluster of itself alone.
     #[error(
         "--initial-cluster-file named only this member, but it has changed since, or a cluster has called. So this node forms no \
@@ -185,7 +188,7 @@ pub enum PrepareError {
     PartialList,
     /// It would be one of two clusters at the listed addresses.
     #[error(
-        "the restore has named this member as the only one, but at the listed addresses a cluster works, or another member begins one. \
+        "the restore has named this member as the only one, but at the listed addresses a cluster works, another member begins one, or a node rejects its TLS settings. \
          Stop those, take them off the list, or restore with all members in --initial-cluster"
     )]
     NotAlone,
@@ -253,35 +256,31 @@ impl fmt::Display for RecoveryRefusal {
                     path.display()
                 )
             }
-            Self::Objection {
-                objection:
-                    objection
-                    @ (Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. }),
-                is_shared: true,
-                ..
-            } => write!(
-                f,
-                "{objection}; remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`"
-            ),
-            Self::Objection {
-                objection:
-                    objection
-                    @ (Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. }),
-                ..
-            } => {
-                write!(f, "{objection}; remove the flag, or stop the others first")
+            Self::Objection { path, objection, is_shared } => {
+                write!(f, "{objection}; {}", advice(objection, *is_shared, path))
             }
-            Self::Objection {
-                objection: objection @ Objection::Recovered { .. }, is_shared: true, ..
-            } => {
-                write!(f, "{objection}; remove the flag")
-            }
-            Self::Objection { path, objection, .. } => write!(
-                f,
-                "{objection}; remove the flag. Without self-healing, move the files in {} elsewhere, and add this node to the recovered \
-                 cluster. Keep them: they may have writes that the recovery lacks",
-                path.display()
-            ),
         }
+    }
+}
+
+/// What the operator can do about a refused recovery of the directory at `path`.
+fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
+    match objection {
+        Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. } => {
+            if is_shared {
+                "remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`".to_owned()
+            } else {
+                "remove the flag, or stop the others first".to_owned()
+            }
+        }
+        Objection::Unidentified { .. } => {
+            "correct this member's TLS settings for peers, or stop that node first".to_owned()
+        }
+        Objection::Recovered { .. } if is_shared => "remove the flag".to_owned(),
+        Objection::Recovered { .. } | Objection::MoreUpToDate { .. } => format!(
+            "remove the flag. Without self-healing, move the files in {} elsewhere, and add this node to the recovered \
+             cluster. Keep them: they may have writes that the recovery lacks",
+            path.display()
+        ),
     }
 }

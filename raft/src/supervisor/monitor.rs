@@ -151,12 +151,7 @@ impl Supervisor {
                 let is_removed = membership.committed && membership.configuration.removed.contains(&id);
                 let others = membership.configuration.nodes.iter().filter(|(other, _)| **other != id);
                 let others = others.map(|(_, member)| member.address.clone()).collect();
-                let view = self.view(self.list().await?, Phase::Left { is_removed }, others).await?;
-                let step = self.decide(&view);
-                if let Some(fence) = decide::fence_to_remember(&view, &step) {
-                    self.store_halt_marker(&fence).await?;
-                }
-                step
+                self.judge_removal(is_removed, others).await?
             }
         };
         if step == Step::Serve {
@@ -167,6 +162,21 @@ impl Supervisor {
         }
         self.change_files(&step).await?;
         Ok(step != Step::Exit)
+    }
+
+    /// Probes the `others` and the listed addresses, after somebody has said that this member is removed.
+    async fn judge_removal(&self, is_removed: bool, others: Vec<String>) -> Result<Step, HealingError> {
+        // Without its list, the member ends. It must record a fence first, or a restart would forget that.
+        let list = self.list().await;
+        let view = self.view(list.clone().unwrap_or_default(), Phase::Left { is_removed }, others).await?;
+        let step = self.decide(&view);
+        if let Some(fence) = decide::fence_to_remember(&view, &step)
+            && !(list.is_err() && crate::mutant!("fence-needs-list"))
+        {
+            self.store_halt_marker(&fence).await?;
+        }
+        list?;
+        Ok(step)
     }
 }
 

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use futures_util::future::join_all;
-
 use super::PAUSE;
 use super::announcement::Announcement;
 use super::decide::{
@@ -79,10 +77,12 @@ impl Preflight {
     pub async fn run(self, clock: &dyn Clock, prober: &Prober) -> Option<(Objection, bool)> {
         let Self { claim, list, options } = self;
         let mut life_cycle = LifeCycle::new(options);
+        let addresses: Vec<String> = list.values().cloned().collect();
         loop {
-            let peers = join_all(list.values().map(|address| prober.look(address, None))).await;
-            let peers = peers.into_iter().flatten().map(|(peer, _)| peer).collect();
-            match life_cycle.step(&View::new(LocalState::Recovering(claim.clone()), list.clone(), peers)) {
+            let round = prober.probe_all(&addresses).await;
+            let mut view = View::new(LocalState::Recovering(claim.clone()), list.clone(), round.peers());
+            view.rejections = round.rejections;
+            match life_cycle.step(&view) {
                 Step::Recover => return None,
                 Step::Refuse { objection, is_shared } => return Some((objection, is_shared)),
                 _ => clock::sleep(clock, PAUSE).await,
@@ -113,8 +113,9 @@ pub(super) async fn may_begin_alone(
     let mut life_cycle = LifeCycle::new(StartOptions { founding: Bootstrap::Alone, ..options });
     loop {
         let mut view = View::new(LocalState::Backup, list.clone(), Vec::new());
-        let answers = join_all(others.iter().map(|address| prober.look(address, None))).await;
-        for (mut peer, context) in answers.into_iter().flatten() {
+        let round = prober.probe_all(others).await;
+        view.rejections = round.rejections;
+        for (mut peer, context) in round.answers {
             peer.is_recovering |=
                 Announcement::decode(&context) == Some(Announcement::BeginsAlone) && context != own_context;
             view.sights.push(peer);

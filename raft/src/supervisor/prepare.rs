@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use super::decide::{
-    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, ExpectedOwner, LoneOrder, LoneStart, Stage,
-    StartOptions,
+    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, ExpectedOwner, LoneOrder, LoneStart, Objection,
+    Stage, StartOptions,
 };
 use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::{Inspection, Recoverer};
 use super::{Supervisor, manual_join, quarantine};
-use crate::datadir::RecoveryRequest;
 use crate::identity;
 use crate::node::{Environment, NodeOptions, StartError};
 
@@ -44,7 +43,7 @@ pub(super) async fn prepare<P: Program>(
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    match check_founders(&intent, disk, options, environment, &recoverer).await? {
+    match check_founders(&intent, &found, options, environment, &recoverer).await? {
         LoneVerdict::NotOrdered => {}
         LoneVerdict::Alone => {
             options.join = false;
@@ -127,7 +126,7 @@ async fn judge_flags(
     }
     let policy = match decide::bootstrap_policy(intent, name, *cluster, disk, &list) {
         Err(dead_end @ DeadEnd::UnlistedRestorer(_)) => {
-            let peers = recoverer.probe(&Vec::from_iter(list.into_values())).await;
+            let peers = recoverer.probe(&Vec::from_iter(list.into_values())).await.peers();
             decide::without_restorer(dead_end, &peers)?
         }
         policy => policy?,
@@ -157,12 +156,13 @@ enum LoneVerdict {
 /// A restore or a flag can make the founders fewer than the listed members. The others may still have the old cluster, so this probes them.
 async fn check_founders(
     intent: &Intent,
-    disk: DiskState,
+    found: &Inspection,
     options: &NodeOptions,
     environment: &Environment,
     recoverer: &Recoverer,
 ) -> Result<LoneVerdict, PrepareError> {
-    let is_forced = intent.recover == Some(RecoveryRequest::Forced);
+    let disk = found.state;
+    let is_forced = found.is_forced_to_bootstrap(intent.recover);
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
@@ -172,16 +172,19 @@ async fn check_founders(
     };
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
     if let Some(peer) =
-        left_out.into_iter().find(|peer| intent.left_out.forbids_bootstrap(peer, is_forced_alone))
+        left_out.peers().into_iter().find(|peer| intent.left_out.forbids_bootstrap(peer, is_forced_alone))
     {
         return Err(PrepareError::ClusterExists { address: peer.address });
+    }
+    if let Some((address, error)) = left_out.rejections.into_iter().next() {
+        return Err(PrepareError::Unidentified(Objection::Unidentified { address, error }));
     }
     if verdict == LoneVerdict::Refused {
         if order == Some(LoneOrder::OnlyFounder) {
             return Err(PrepareError::NotAlone);
         }
         tracing::warn!(
-            "--force-new-cluster is refused, and this member starts as usual: another member has it too, or a cluster works"
+            "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works, or a node rejects its TLS settings"
         );
     }
     Ok(verdict)

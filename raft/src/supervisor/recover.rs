@@ -6,18 +6,17 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use super::announcement::Announcement;
 use super::containment::MemberDir;
-use super::decide::{self, AfterRefusal, DiskState, ExpectedOwner, Objection, ProbedPeer, Stage, Verdict};
+use super::decide::{self, AfterRefusal, DiskState, ExpectedOwner, Objection, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
 use super::preflight::{self, Preflight};
 use super::{PANICKED, at, when_space_allows};
 use crate::blocking::{Worker, run_on};
 use crate::clock::SharedClock;
 use crate::datadir::{self, HaltMarker, RecoveryMarker, RecoveryRequest};
-use crate::formation::{NO_ID, ProbeResponder, Prober};
+use crate::formation::{NO_ID, ProbeResponder, ProbeRound, Prober};
 use crate::identity::{self, ClusterId, Identity};
 use crate::node::{Environment, StartError};
 use crate::snapshot::{self, restore_dir};
@@ -67,6 +66,10 @@ impl Inspection {
     pub(super) fn is_wrong_volume(&self, expected: ExpectedOwner) -> bool {
         let Some((identity, cluster)) = self.member.as_ref().zip(self.cluster()) else { return false };
         decide::is_wrong_volume(expected, identity.member, cluster)
+    }
+
+    pub(super) fn is_forced_to_bootstrap(&self, request: Option<RecoveryRequest>) -> bool {
+        decide::is_forced_to_bootstrap(request, self.has_quarantine && !self.state.has_backup, self.marker)
     }
 
     pub(super) fn would_attempt(&self, request: RecoveryRequest) -> bool {
@@ -302,10 +305,8 @@ impl Recoverer {
         Ok(is_alone)
     }
 
-    /// The nodes that answer at these addresses.
-    pub(super) async fn probe(&self, addresses: &[String]) -> Vec<ProbedPeer> {
-        let answers = join_all(addresses.iter().map(|address| self.prober.look(address, None))).await;
-        answers.into_iter().flatten().map(|(peer, _)| peer).collect()
+    pub(super) async fn probe(&self, addresses: &[String]) -> ProbeRound {
+        self.prober.probe_all(addresses).await
     }
 
     async fn respond(&self, identity: Identity, context: Bytes) -> Result<ProbeResponder, StartError> {

@@ -75,6 +75,20 @@ impl DialError {
         }
     }
 
+    /// Whether a member may run at the address, and only does not talk to this node. Usually their TLS settings differ.
+    ///
+    /// A plain connection that is just closed does not count, because a proxy does that for a member that is dead.
+    pub(crate) fn is_rejection(&self) -> bool {
+        match self {
+            Self::Connect(error) | Self::Handshake(FrameError::Io(error)) => {
+                error.kind() == io::ErrorKind::InvalidData
+            }
+            // A TLS server answers plain bytes with an alert, which is shorter than the header of a frame.
+            Self::Handshake(FrameError::Cut) | Self::Refused(_) => true,
+            _ => false,
+        }
+    }
+
     /// The full explanation for this node's log, in one line.
     pub(crate) fn explain(&self, from: NodeId, to: NodeId) -> String {
         match self {

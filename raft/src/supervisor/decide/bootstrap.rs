@@ -38,6 +38,7 @@ impl LifeCycle {
     /// Joining would drop the backup, so that is left to the operator, unless the cluster has that backup.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
         self.is_opposed |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
+        self.is_opposed |= !view.rejections.is_empty();
         self.remember_clusters(view);
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;

@@ -93,6 +93,22 @@ pub(crate) fn without_restorer(dead_end: DeadEnd, peers: &[ProbedPeer]) -> Resul
     if peers.iter().any(|peer| peer.cluster.is_some()) { Ok(Bootstrap::Never) } else { Err(dead_end) }
 }
 
+/// What is known about a backup file.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOrigin {
+    /// The cluster that has saved it; `None` for one of etcd.
+    pub cluster: Option<u128>,
+    /// When, in seconds since 1970; `None` if that is not recorded.
+    pub saved_at_seconds: Option<i64>,
+}
+
+/// A `--restore` that was left on must not bring back the same file after the next disaster. The cluster that began with it has
+/// another id, so its backups show that. An older backup of the same cluster is the operator's choice.
+#[must_use]
+pub fn is_restore_outdated(named: BackupOrigin, newest: BackupOrigin) -> bool {
+    newest.cluster != named.cluster && newest.saved_at_seconds >= named.saved_at_seconds
+}
+
 /// Which cluster the member `name` may bootstrap. That matters for a member with data too: it is empty after a quarantine.
 pub(crate) fn bootstrap_policy(
     intent: &BootstrapIntent,

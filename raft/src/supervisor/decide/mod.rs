@@ -17,7 +17,7 @@
 //! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
-//! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
+//! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority, or a node that rejects its handshake. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
 //!
 //! # What the rules rely on
 //!
@@ -65,7 +65,7 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BootstrapIntent, DeadEnd, may_start_without_list};
+pub use first_start::{BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
     lone_start, manual_start, without_restorer, would_hide_quarantine,
@@ -73,7 +73,8 @@ pub(crate) use first_start::{
 pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
 pub(crate) use recovery_request::{
-    AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, is_wrong_volume, judge_request,
+    AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, is_forced_to_bootstrap,
+    is_wrong_volume, judge_request,
 };
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
@@ -81,6 +82,7 @@ pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
 pub(crate) use twins::{Twin, TwinVerdict, start_beside, twin_in_the_cluster};
+pub(crate) use view::Rejections;
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
@@ -98,12 +100,14 @@ pub struct LifeCycle {
     has_seen_cluster: bool,
     /// Before a recovery: whether another member was about to recover too, in any round.
     has_met_claimant: bool,
-    /// With a backup: whether another member had a leader or was about to begin a cluster alone, in any round.
+    /// With a backup: whether another member had a leader, was about to begin a cluster alone, or rejected the probe, in any round.
     is_opposed: bool,
     /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
     met_members: BTreeSet<NodeId>,
     /// The same for the clusters from which this member's was recovered.
     met_ancestors: BTreeSet<NodeId>,
+    /// The addresses that have rejected a recovery's probe, and have not answered since.
+    rejections: Rejections,
 }
 
 impl LifeCycle {
@@ -119,6 +123,7 @@ impl LifeCycle {
             is_opposed: false,
             met_members: BTreeSet::new(),
             met_ancestors: BTreeSet::new(),
+            rejections: Rejections::new(),
         }
     }
 

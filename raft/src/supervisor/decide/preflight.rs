@@ -22,6 +22,10 @@ impl LifeCycle {
         self.met_members.retain(|_| !mutant!("recover-forgets"));
         self.met_members.extend(members.iter().map(|peer| peer.id));
         self.met_ancestors.extend(ancestors(own, view).map(|peer| peer.id));
+        self.rejections.extend(view.rejections.clone());
+        for peer in &view.sights {
+            self.rejections.remove(&peer.address);
+        }
 
         if let Some(objection) = already_recovered(own, view) {
             if is_successor_forced_too(own, view) {
@@ -48,6 +52,9 @@ impl LifeCycle {
             return Step::Listen;
         }
         if let Some(objection) = self.living_leader(own, &members, view) {
+            return self.refuse_or_linger(objection);
+        }
+        if let Some(objection) = self.unidentified_node() {
             return self.refuse_or_linger(objection);
         }
         if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
@@ -83,6 +90,13 @@ impl LifeCycle {
         let led = members.iter().copied().chain(ancestors(own, view)).find(|peer| peer.has_leader)?;
         let counts = self.is_quiet() && !mutant!("recover-counts-ids");
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
+    }
+
+    /// With a wrong certificate, or none, this member hears nothing from a majority that works. So a rejected handshake is not silence.
+    /// That counts only in the last round, because a node that stops during a probe can look the same.
+    fn unidentified_node(&self) -> Option<Objection> {
+        let (address, error) = self.rejections.first_key_value()?;
+        self.is_quiet().then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
     }
 
     /// A forced claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because

@@ -70,6 +70,17 @@ fn uses_up(marker: RecoveryMarker, request: RecoveryRequest) -> bool {
     }
 }
 
+/// Whether `--force-new-cluster` counts for a member without a log. A flag that was left on must not keep a member down that
+/// `is_rejoining`: it has quarantined its files since, has no backup, and restarts before it has joined.
+pub(crate) fn is_forced_to_bootstrap(
+    request: Option<RecoveryRequest>,
+    is_rejoining: bool,
+    marker: Option<RecoveryMarker>,
+) -> bool {
+    let is_used_up = marker.is_some_and(|it| uses_up(it, RecoveryRequest::Forced));
+    request == Some(RecoveryRequest::Forced) && !(is_rejoining && is_used_up)
+}
+
 /// What follows a refusal.
 pub(crate) enum AfterRefusal {
     /// The process ends with this marker, so that the operator notices.
@@ -105,6 +116,14 @@ mod tests {
         use ExpectedOwner::{Anybody, Cluster, Member};
         let settings = [Anybody, Member(NodeId(1)), Cluster(7), Member(NodeId(2)), Cluster(8 << 100)];
         assert_eq!(settings.map(|it| is_wrong_volume(it, NodeId(1), 7)), [false, false, false, true, true]);
+    }
+
+    #[test]
+    fn a_flag_that_is_used_up_forces_no_member_that_rejoins() {
+        let forced = Some(RecoveryRequest::Forced);
+        let seen = forced.map(RecoveryMarker::Seen);
+        assert!(!is_forced_to_bootstrap(forced, true, seen));
+        assert!(is_forced_to_bootstrap(forced, false, seen) && is_forced_to_bootstrap(forced, true, None));
     }
 
     #[test]

@@ -133,6 +133,13 @@ pub enum Objection {
         /// Those of its members that answer.
         members: BTreeSet<NodeId>,
     },
+    /// A node at another member's address rejects the handshake, usually because of TLS. It may belong to a majority.
+    Unidentified {
+        /// Its address.
+        address: String,
+        /// Why the handshake has failed.
+        error: String,
+    },
 }
 
 impl fmt::Display for Objection {
@@ -149,6 +156,9 @@ impl fmt::Display for Objection {
                     "members {} of the cluster before the last recovery are there, and may be its majority",
                     ids.join(", ")
                 )
+            }
+            Self::Unidentified { address, error } => {
+                write!(f, "a node at {address} cannot be asked, and may belong to a majority ({error})")
             }
             Self::Led { member, address } => {
                 write!(f, "member {} at {address} has a leader, so a majority is there", member.0)

@@ -9,6 +9,9 @@ use crate::lineage::{fences, supersedes};
 /// The address for peers of each name.
 pub type List = BTreeMap<String, String>;
 
+/// The addresses at which something listens but rejects the handshake, each with the error for the operator.
+pub(crate) type Rejections = BTreeMap<String, String>;
+
 /// What the operator has set.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -88,13 +91,15 @@ pub struct View {
     /// Whether the list seems to be that of another cluster. While the member runs, that means that it has the address of none of
     /// its cluster's members.
     pub(crate) is_list_foreign: bool,
+    /// Only a pre-flight check fills this in.
+    pub(crate) rejections: Rejections,
 }
 
 impl View {
     /// Nobody has called.
     #[must_use]
     pub const fn new(own: LocalState, list: List, sights: Vec<ProbedPeer>) -> Self {
-        Self { own, list, sights, is_called: false, is_list_foreign: false }
+        Self { own, list, sights, is_called: false, is_list_foreign: false, rejections: Rejections::new() }
     }
 }
 

@@ -10,6 +10,7 @@
 //!   decision, following its advice is enough for that.
 //! - A member is not removed while it answers, or while it is listed and has no successor.
 
+mod certificates;
 mod copies;
 mod flags;
 mod full_disks;
@@ -153,6 +154,7 @@ impl<S: Service> Operator<'_, S> {
             | Act::RestoreInTurn
             | Act::RestoreBesideCluster
             | Act::ForceBesideFullDisks
+            | Act::ForceWithWrongCertificate
                 if !S::HAS_FLAGS =>
             {
                 Ok(())
@@ -162,6 +164,7 @@ impl<S: Service> Operator<'_, S> {
             Act::RestoreInTurn => self.restore_in_turn().await,
             Act::RestoreBesideCluster => self.restore_beside_cluster().await,
             Act::ForceBesideFullDisks => self.force_beside_full_disks().await,
+            Act::ForceWithWrongCertificate => self.force_with_wrong_certificate().await,
             Act::HaltOnFullDisks => self.halt_on_full_disks().await,
             Act::TakeOver | Act::PromoteStandby | Act::CutSites => {
                 unreachable!("{act:?} has clusters of its own")

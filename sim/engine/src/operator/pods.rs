@@ -20,6 +20,7 @@ use raft::lineage;
 use raft::node::{Environment, RaftHandle};
 use raft::supervisor::decide::{Bootstrap, List};
 
+use super::certificates::WrongCertificate;
 use super::ledger::{Keys, Ledger, Receipt};
 use super::small_node::{self, DATA_DIR};
 use crate::cluster::probes;
@@ -136,6 +137,7 @@ pub struct Pod<S: Service> {
     /// The pod whose name it has.
     pub name: usize,
     pub is_forced: bool,
+    pub(super) has_wrong_certificate: bool,
     /// The cluster that `--recover` names.
     pub recovers: Option<u128>,
     /// The listed pods that its restore has not named.
@@ -232,6 +234,7 @@ impl<S: Service> Pods<S> {
             list: list(3),
             name,
             is_forced: false,
+            has_wrong_certificate: false,
             recovers: None,
             left_out: Vec::new(),
             has_list_file: true,
@@ -571,7 +574,12 @@ impl<S: Service> Pods<S> {
     }
 
     pub fn environment(&self, pod: usize, seed: u64, disk: &SimDisk) -> Environment {
-        small_node::environment(&self.context, (&self.network, &self.trace), pod, seed, disk)
+        let mut environment =
+            small_node::environment(&self.context, (&self.network, &self.trace), pod, seed, disk);
+        if self.configure(pod, |it| it.has_wrong_certificate) {
+            environment.net = Arc::new(WrongCertificate(environment.net));
+        }
+        environment
     }
 
     /// Within its next few disk calls.

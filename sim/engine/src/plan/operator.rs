@@ -97,6 +97,8 @@ pub enum Act {
     CopyVolume,
     /// A dead member is removed by hand while its successor is a learner.
     RemoveWhileHealing,
+    /// One member of a cluster that works is forced, with a certificate that the others reject.
+    ForceWithWrongCertificate,
 }
 
 /// Its name in a plan.
