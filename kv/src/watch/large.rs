@@ -76,6 +76,7 @@ impl LargeRevision {
         reads: Option<&PastReads>,
         read: impl FnOnce(&Store, &History) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WatchError> {
+        raft::internal::task_step("watch-parts/part-is-due").await;
         let pinned = self.pinned.clone();
         let after = self.revision - 1;
         let job = move |store: &Store| {

@@ -71,15 +71,17 @@ impl RunContext {
 
     /// Whether a fault since this time can have kept `node` from reaching another member.
     pub fn may_be_disconnected(&self, node: u8, since_ns: u64) -> bool {
-        let explains = |condition| match condition {
+        let explains = |(condition, times): &(Condition, std::ops::RangeInclusive<u64>)| match *condition {
+            _ if *times.end() < since_ns => false,
             Condition::Cut(from, to) | Condition::Disturbed(from, to) => from == node || to == node,
-            Condition::Crashed(_)
-            | Condition::ShutDown(_)
-            | Condition::DiskFailed(_)
-            | Condition::Paused(_) => true,
+            // A member that has been down all the time is not among those that it must reach.
+            Condition::Crashed(_) | Condition::ShutDown(_) | Condition::DiskFailed(_) => {
+                *times.start() >= since_ns || *times.end() != u64::MAX
+            }
+            Condition::Paused(_) => true,
             _ => false,
         };
-        self.has_clock_faults || self.has_held(since_ns, explains)
+        self.has_clock_faults || self.network.faults().all().iter().any(explains)
     }
 
     /// Whether the disk of `node` has been limited at some time since this one.

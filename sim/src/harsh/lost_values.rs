@@ -71,7 +71,12 @@ impl HarshSteps<'_> {
         match chore {
             Chore::Snapshot => {
                 let Some(view) = self.cluster.view(node) else { return Ok(()) };
-                self.answer(HEAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
+                let snapshot = view.raft().read_snapshot(view.applied().index);
+                if self.answer(HEAL_NS_MAX, snapshot).await.is_none() {
+                    return Err(self
+                        .stuck(&format!("n{node} writes a snapshot with lost values"), HEAL_NS_MAX)
+                        .await);
+                }
             }
             Chore::Restart => {
                 self.cluster.crash(node, false, Unsynced::Lost);
@@ -81,7 +86,15 @@ impl HarshSteps<'_> {
             Chore::CompactAround => {
                 self.put_all(keys(true).filter(|key| key.starts_with('k'))).await?;
                 let revision = self.workload.model.now().revision();
-                self.answer(HEAL_NS_MAX, self.workload.client(node).compact(revision)).await;
+                let compacted = async {
+                    while self.workload.model.now().compacted() < revision {
+                        let _ = self.workload.client(node).compact(revision).await;
+                        self.context.time.sleep(crate::simulation::WATCH_NS).await;
+                    }
+                };
+                if self.answer(HEAL_NS_MAX, compacted).await.is_none() {
+                    return Err(self.stuck("a history with lost values is compacted", HEAL_NS_MAX).await);
+                }
             }
             Chore::OverwriteLost => self.put_all(keys(false)).await?,
             // The others must be a majority.

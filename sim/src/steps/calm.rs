@@ -81,14 +81,26 @@ impl StoreSteps<'_> {
     async fn leadership_is_transferred(&self, client: &Client, all: &BTreeSet<u8>) -> Result<(), Failure> {
         let Some(leader) = self.cluster.leader() else { return Ok(()) };
         let Some(&successor) = all.iter().find(|node| **node != leader) else { return Ok(()) };
+        let mut last_error = None;
         let transferred = async {
             while let Err(error) = client.transfer_leader(Some(NodeId(successor.into()))).await {
                 self.context
                     .log("transfer", || format!("the leadership transfer to n{successor} fails: {error}"));
+                last_error = Some(error);
+                self.context.time.sleep(WATCH_NS).await;
+            }
+            // The answer alone does not show that anything has happened.
+            while self.cluster.leader() != Some(successor) {
                 self.context.time.sleep(WATCH_NS).await;
             }
         };
-        self.promptly(leader, &format!("n{successor} gets the leadership"), 0, transferred).await
+        let mut result =
+            self.promptly(leader, &format!("n{successor} gets the leadership"), 0, transferred).await;
+        if let (Err(failure), Some(error)) = (&mut result, last_error) {
+            failure.detail +=
+                &format!("\n  no fault is active, but the last request for that ended with: {error}");
+        }
+        result
     }
 
     /// The leader measures the period in steps of a tenth, and its clock can be a tenth slow.

@@ -103,6 +103,10 @@ impl StoreSteps<'_> {
                 self.watch_history(node);
                 self.finish(self.put_many_at_once()).await;
             }
+            "watch-parts" => {
+                self.finish(self.put_many_at_once()).await;
+                self.watch_history(node);
+            }
             "repair" => _ = self.damage_large_value(node).await?,
             // The jobs of the store itself follow from writes and compactions, and so may one that is new.
             _ => self.finish(self.overwrite_and_compact()).await,

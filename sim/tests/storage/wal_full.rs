@@ -27,6 +27,9 @@ fn any_rename_of_the_log_can_take_the_space_of_the_ballast() {
         }
         assert!(!disk.exists(ballast).unwrap(), "{renames}");
         drop(wal);
-        assert_eq!(Wal::open(disk, logs, identity, options).unwrap().1.entries.last().unwrap().index, Index(8));
+        assert_eq!(
+            Wal::open(disk, logs, identity, options).unwrap().1.entries.last().unwrap().index,
+            Index(8)
+        );
     }
 }

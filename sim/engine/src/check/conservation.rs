@@ -283,6 +283,22 @@ impl Conservation {
                 were_there.insert(id);
             }
         }
+        // Only now, because it changes which copies count.
+        self.note_damaged_snapshots(before, after);
+        // This fault has taken the last file, whether its node could have found the value there or not.
+        let is_filed = |census: &Census, id: u32| census.of(id).any(|copy| copy.kind == Kind::File);
+        let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
+        let is_destroyed = |id: &&u32| {
+            self.is_owed(**id)
+                && (were_there.contains(*id) || was_taken(**id) || self.was_only_logged(**id, before, after))
+                && !after.of(**id).any(|copy| self.counts(**id, copy))
+        };
+        let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
+        self.destroyed.extend(&destroyed);
+        destroyed
+    }
+
+    fn note_damaged_snapshots(&mut self, before: &Census, after: &Census) {
         for (node, folder) in &before.snapshots {
             let Some(now) = after.snapshots.get(node) else { continue };
             for damaged in folder.hashes.difference(&now.hashes) {
@@ -290,24 +306,15 @@ impl Conservation {
                 *highest = self.last_links[&(*node, *damaged)].max(*highest);
             }
         }
-        // This fault has taken the last file, whether its node could have found the value there or not.
-        let is_filed = |census: &Census, id: u32| census.of(id).any(|copy| copy.kind == Kind::File);
-        let was_taken = |id: u32| is_filed(before, id) && !is_filed(after, id);
-        // A start removes the files of an unfinished checkpoint, and reads their values from the log again.
-        let was_only_logged = |id: u32| {
-            before.of(id).all(|copy| copy.kind == Kind::Log)
-                && !self.checkpointed.contains(&id)
-                && self.verified.range((id, 0)..=(id, u8::MAX)).next().is_none()
-                && after.of(id).next().is_none()
-        };
-        let is_destroyed = |id: &&u32| {
-            self.is_owed(**id)
-                && (were_there.contains(*id) || was_taken(**id) || was_only_logged(**id))
-                && !after.of(**id).any(|copy| self.counts(**id, copy))
-        };
-        let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
-        self.destroyed.extend(&destroyed);
-        destroyed
+    }
+
+    /// Whether a fault has taken a value that only logs had to have. A start removes the files of an unfinished checkpoint, and reads
+    /// their values from the log again.
+    fn was_only_logged(&self, id: u32, before: &Census, after: &Census) -> bool {
+        before.of(id).all(|copy| copy.kind == Kind::Log)
+            && !self.checkpointed.contains(&id)
+            && self.verified.range((id, 0)..=(id, u8::MAX)).next().is_none()
+            && after.of(id).next().is_none()
     }
 
     /// Whether a copy is usable, by the list at the top of this file.

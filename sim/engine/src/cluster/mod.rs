@@ -505,7 +505,7 @@ impl Cluster {
                     matches!(&**reason, StopReason::Failed(why) if why.contains("cluster version"));
                 matches!(**reason, StopReason::Removed) || is_too_old
             }
-            Ended::DidNotStart(_) => true,
+            Ended::DidNotStart(why) => stops::is_refusal_true(&self.machine(node), why),
         };
         if was_removed && state == MachineState::Wiped {
             // This is expected.

@@ -48,6 +48,14 @@ fn blames_intact_files(machine: &Machine, why: &str) -> bool {
     !named.is_empty() && !named.contains(&true)
 }
 
+/// Whether a wiped or removed node has a true reason not to start: its cluster refuses it, or its disk has a fault.
+pub(super) fn is_refusal_true(machine: &Machine, why: &str) -> bool {
+    const REFUSALS: [&str; 3] =
+        ["with another disk", "the cluster was formed without", "was removed from the cluster"];
+    let is_damaged = machine.has_damage() || machine.hits() > 0 || machine.may_lack_state();
+    REFUSALS.iter().any(|refusal| why.contains(refusal)) || is_damaged || machine.disk().has_injected_error()
+}
+
 pub(super) fn check_reason(
     node: u8,
     machine: &Machine,
@@ -68,9 +76,9 @@ pub(super) fn check_reason(
     }
     let has_failed_call = !machine.disk().failed().is_empty();
     let is_damaged = machine.has_damage() || machine.hits() > 0 || machine.may_lack_state();
-    let names_call = why.contains(FAILED_CALL) && (has_failed_call || is_damaged);
-    let names_damage =
-        is_damaged && DAMAGE.iter().any(|word| why.contains(word)) && !blames_intact_files(machine, why);
+    let blames_damage = is_damaged && !blames_intact_files(machine, why);
+    let names_call = why.contains(FAILED_CALL) && (machine.disk().has_injected_error() || blames_damage);
+    let names_damage = blames_damage && DAMAGE.iter().any(|word| why.contains(word));
     // The last checkpoint of a shutdown does not wait for space. The next start applies its entries again.
     let names_full_disk = is_on_request
         && has_failed_call

@@ -72,11 +72,14 @@ impl<S: Service> Operator<'_, S> {
                 .is_some_and(|it| it.nodes.get(&id).is_some_and(|new| new.incarnation != 0))
         };
         self.wait("an empty member joins", has_joined).await?;
+        let Some(successor) = self.pods.raft(pod).map(|raft| raft.id()) else {
+            unreachable!("it has joined")
+        };
         // The vote must not wait until it has caught up, because a restart makes the others forget their successors.
         self.cut_off(pod, true);
         self.pass_up_to(SECOND).await?;
         self.replace_member(former, None).await?;
-        let has_vote = || self.committed_members(witness).is_some_and(|it| it.learners.is_empty());
+        let has_vote = || self.committed_members(witness).is_some_and(|it| it.is_voter(successor));
         self.wait("the listed pods become the voters", has_vote).await?;
         self.cut_off(pod, false);
         Ok(())

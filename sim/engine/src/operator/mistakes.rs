@@ -138,13 +138,14 @@ impl<S: Service> Operator<'_, S> {
         let pod = usize::from(hold.node);
         for &rival in &race.rivals {
             let Some(raft) = self.pods.raft(pod) else { return };
+            let was_held = hold.lasts();
             if rival == Rival::Restart {
                 self.pods.stop(pod);
                 self.pods.start(pod);
-                race.event_ended(rival, true);
+                race.event_ended(rival, was_held);
             } else {
                 self.pods.disturb();
-                race.event_ended(rival, raft.transfer_leadership(None).await.is_ok());
+                race.event_ended(rival, raft.transfer_leadership(None).await.is_ok() && was_held);
                 // The next leader plans the same change.
                 self.context.time.sleep(SECOND).await;
             }

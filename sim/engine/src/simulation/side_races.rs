@@ -78,6 +78,7 @@ impl Simulation {
         let Some(mut race) = SideRace::begin(&self.context, "discard") else { return };
         let Some(hold) = race.hold_within(HEAL_NS_MAX).await else { return };
         for &rival in &race.rivals {
+            let was_held = hold.lasts();
             let is_complete = if rival == Rival::Restart {
                 self.cluster.crash(hold.node, false, Unsynced::Lost);
                 self.cluster.start(hold.node);
@@ -85,7 +86,7 @@ impl Simulation {
             } else {
                 self.change_leader(hold.node).await
             };
-            race.event_ended(rival, is_complete);
+            race.event_ended(rival, was_held && is_complete);
         }
     }
 }

@@ -76,25 +76,27 @@ impl Simulation {
         handovers
     }
 
+    /// Whether `node` has stopped for damage in its log, and started again, since it had made so many `starts`.
+    fn has_restarted_for_log_damage(&self, node: u8, starts: u32) -> bool {
+        let machine = self.cluster.machine(node);
+        let names_log = machine.last_stop.as_ref().is_some_and(|why| why.contains(".wal"));
+        machine.was_hit(Part::Log) && names_log && machine.starts() > starts
+    }
+
     /// The first write may have to wait for an election. So may one during which the leader finds old damage in its log, and restarts.
     async fn keeps_its_leader(&self, what: &str) -> Result<(), Failure> {
         self.context.ambushes.record(HANDS_OVER);
         let former_leaders =
             self.context.invariants.rules().election_safety.leaders().len().saturating_sub(1);
         let elections = || {
-            let preferred = self.count_handovers(former_leaders);
-            self.context.invariants.rules().elections - preferred
+            let handovers = self.count_handovers(former_leaders);
+            self.context.invariants.rules().elections - handovers
         };
         let mut before = None;
         for _ in 0..=WRITES {
             let leader = self.cluster.leader().map(|node| (node, self.cluster.machine(node).starts()));
-            let has_leader_restarted = || {
-                leader.is_some_and(|(node, starts)| {
-                    let machine = self.cluster.machine(node);
-                    let names_log = machine.last_stop.as_ref().is_some_and(|why| why.contains(".wal"));
-                    machine.was_hit(Part::Log) && names_log && machine.starts() > starts
-                })
-            };
+            let has_leader_restarted =
+                || leader.is_some_and(|(node, starts)| self.has_restarted_for_log_damage(node, starts));
             let written = self.workload.write_through(self.cluster.leader().unwrap_or(1));
             // A second write waits behind the first one.
             self.context.time.sleep(self.context.scenario.raft.election_timeout_ns()).await;

@@ -182,6 +182,13 @@ fn explain_leader(steps: &mut Vec<Step>, leader: u8, status: &NodeStatus, states
         let Some(state) = states.get(&node) else { continue };
         if peer.matched < core.last.index || peer.space != Space::Ample {
             explain_follower(steps, leader, peer, (node, state), status.snapshot_delay);
+            if peer.state == ProgressState::Snapshot && peer.matched < core.prev.index {
+                let line = format!(
+                    "n{node} has acknowledged {}, but n{leader} has removed its log up to {}",
+                    peer.matched, core.prev.index
+                );
+                steps.push(step(Reason::Unknown, line, []));
+            }
         } else if let Some(own) = &state.status
             && own.core.commit < commit
         {

@@ -86,6 +86,8 @@ struct DiskState {
     fail_at: Option<u64>,
     /// The calls that failed on purpose, with their paths.
     failed: Vec<(Call, PathBuf)>,
+    /// Whether one of them has failed with `EIO`, and not for lack of space.
+    has_injected_error: bool,
     /// The maximum size of all files together.
     capacity: u64,
     /// The space of a store that keeps its rows elsewhere.
@@ -114,6 +116,7 @@ impl SimDisk {
             faults: Vec::new(),
             fail_at: None,
             failed: Vec::new(),
+            has_injected_error: false,
             capacity: CAPACITY_BYTES,
             store_bytes: 0,
             fills_after: None,
@@ -176,6 +179,11 @@ impl SimDisk {
         for (_, file) in state.tree.files() {
             file.lock().unreadable.retain(|_, is_temporary| !*is_temporary);
         }
+    }
+
+    /// Whether a call has failed on purpose.
+    pub fn has_injected_error(&self) -> bool {
+        self.state.lock().has_injected_error
     }
 
     /// The calls that failed on purpose or because the disk was full, with the path of the file or directory.
@@ -376,6 +384,7 @@ impl DiskState {
             })
         });
         if fails {
+            self.has_injected_error = true;
             self.failed.push((kind, path.to_owned()));
         }
         fails
