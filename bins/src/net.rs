@@ -2,6 +2,7 @@
 
 mod connector;
 mod optional_tls;
+mod peers;
 mod threads;
 mod unix;
 
@@ -12,7 +13,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use raft::address;
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, Listener, Net, Remote, TcpNet};
 use raftkv_tls::Credentials;
@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 
 use crate::config::{listen_addresses, socket_path};
 pub(crate) use connector::Connector;
+pub(crate) use peers::PeerNet;
 pub(crate) use threads::on_threads;
 
 /// A silent stream is probed after this time. Otherwise, nobody would notice that the other computer has vanished.
@@ -91,47 +92,6 @@ impl Net for NodeNet {
             }
             Ok(Box::new(Listeners(listeners)) as Box<dyn Listener>)
         })
-    }
-}
-
-/// The network between members. Each URL says whether to use TLS, so members can move to it one at a time.
-pub(crate) struct PeerNet {
-    pub(crate) net: NodeNet,
-    /// Whether an address without a scheme means TLS.
-    pub(crate) uses_tls: bool,
-}
-
-impl Net for PeerNet {
-    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
-        self.connect_url(address)
-    }
-
-    fn connect_url(&self, url: &str) -> BoxFuture<'static, io::Result<BoxStream>> {
-        let is_tls = url.starts_with("https://") || (self.uses_tls && !url.starts_with("http://"));
-        let (credentials, address) = (self.net.credentials.clone(), address::host_port(url).to_owned());
-        let mismatch = |text: &str| io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {text}"));
-        Box::pin(async move {
-            let stream = TCP.connect(&address).await?;
-            if !is_tls {
-                return Ok(stream);
-            }
-            let Some(credentials) = credentials else {
-                return Err(mismatch(
-                    "its URL begins with https, but this member has no certificate for peers: set --peer-cert-file, \
-                     --peer-key-file and --peer-trusted-ca-file, or tls.peers",
-                ));
-            };
-            credentials.connect(stream, &address).await.map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                    mismatch("the other side has closed the connection; check that it uses TLS")
-                }
-                _ => error,
-            })
-        })
-    }
-
-    fn listen(&self, addresses: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        self.net.listen(addresses)
     }
 }
 

@@ -192,7 +192,7 @@ impl Repairs<'_> {
         }
         left = search_log_and_snapshots(local, node, left).await?;
         for (member, unsure) in others.into_iter().zip(unsure) {
-            self.have_searched(local, node, (member, &unsure), &mut left).await;
+            self.request_disk_search(local, node, (member, &unsure), &mut left).await;
             elsewhere
                 .extend(unsure.into_iter().filter(|position| !self.searched.contains(&(member, *position))));
         }
@@ -210,7 +210,7 @@ impl Repairs<'_> {
     }
 
     /// Has a member search its whole disk for the values of which it is unsure, and removes those that it finds.
-    async fn have_searched(
+    async fn request_disk_search(
         &mut self,
         local: &Local,
         node: &Attached,

@@ -41,6 +41,10 @@ impl LogSizes {
 
     /// The size of the entries after `after`, up to and including `newest`. Those before the first sample do not count.
     fn released_bytes(&self, after: Index, newest: Sample) -> u64 {
+        // This runs for each proposal, and the entries that followers lack are usually still in memory.
+        if after >= newest.0 {
+            return 0;
+        }
         let (older, newer) =
             self.samples.split_at(self.samples.partition_point(|(index, _)| *index <= after));
         let (next_index, next_total) = newer.first().copied().unwrap_or(newest);

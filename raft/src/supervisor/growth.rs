@@ -67,6 +67,11 @@ impl VoterTarget {
         *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), pauses_writes };
     }
 
+    /// The member waits for no more voters.
+    fn release(&self) {
+        self.set(0);
+    }
+
     fn set(&self, voters: usize) {
         lock(&self.0).voters = voters;
     }
@@ -197,7 +202,7 @@ impl Supervisor {
                 if has_paused && let Err(error) = self.record_pause(false).await {
                     tracing::warn!("{error}");
                 }
-                return self.voter_target.set(0);
+                return self.voter_target.release();
             }
             if !votes || !membership.committed || has_live_joiner(raft, &membership.configuration) {
                 last_growth = self.clock.now();
@@ -207,7 +212,7 @@ impl Supervisor {
                 tracing::warn!(
                     "self-healing: nobody joins the recovered cluster, so this member is ready with {voters} of {wanted} voters; none may fail"
                 );
-                return self.voter_target.set(0);
+                return self.voter_target.release();
             }
             // The member is ready from the moment that the target is met. A script may change the members right then.
             tokio::select! {

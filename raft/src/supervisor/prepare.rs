@@ -149,7 +149,7 @@ enum LoneVerdict {
     /// There is no such order, or no such backup.
     NotOrdered,
     Alone,
-    /// Another member has the same order, or a cluster works.
+    /// Another member has the same order, a cluster works, or a node rejects the handshake.
     Refused,
 }
 

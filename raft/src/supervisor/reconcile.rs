@@ -81,7 +81,12 @@ pub(super) async fn run<R: Send + 'static>(
 
 /// The incarnation of each member, and until when it may be starting. Its silence before it had one says nothing.
 #[derive(Default)]
-struct Arrivals(BTreeMap<NodeId, (u64, Monotonic)>);
+struct Arrivals(BTreeMap<NodeId, Arrival>);
+
+struct Arrival {
+    incarnation: u64,
+    starting_until: Monotonic,
+}
 
 impl Arrivals {
     /// The members that have got their disks within `patience`, as far as this node has seen it.
@@ -91,15 +96,16 @@ impl Arrivals {
         now: Monotonic,
         patience: Duration,
     ) -> BTreeSet<NodeId> {
-        let arrival = |(id, member): (&NodeId, &Member)| match self.0.get(id) {
-            Some((known, until)) if *known == member.incarnation => (*id, (*known, *until)),
-            Some(_) if !crate::mutant!("heal-removes-newcomer") => {
-                (*id, (member.incarnation, now + patience))
-            }
-            _ => (*id, (member.incarnation, now)),
-        };
-        self.0 = configuration.nodes.iter().map(arrival).collect();
-        self.0.iter().filter(|(_, (_, until))| now < *until).map(|(id, _)| *id).collect()
+        let before = std::mem::take(&mut self.0);
+        for (id, &Member { incarnation, .. }) in &configuration.nodes {
+            let starting_until = match before.get(id) {
+                Some(known) if known.incarnation == incarnation => known.starting_until,
+                Some(_) if !crate::mutant!("heal-removes-newcomer") => now + patience,
+                _ => now,
+            };
+            self.0.insert(*id, Arrival { incarnation, starting_until });
+        }
+        self.0.iter().filter(|(_, arrival)| now < arrival.starting_until).map(|(id, _)| *id).collect()
     }
 }
 
@@ -250,7 +256,9 @@ impl<R: Send + 'static> Rounds<'_, R> {
             } else {
                 let address = if self.leader.takes_urls() { address } else { crate::address::plain(address) };
                 let admission = situation.admission((name, address), &node, id);
-                id = NodeId(id.0.saturating_add((!admission.is_empty()).into()));
+                if !admission.is_empty() {
+                    id = NodeId(id.0.saturating_add(1));
+                }
                 changes.extend(admission);
             }
         }

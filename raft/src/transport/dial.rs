@@ -177,8 +177,12 @@ async fn first_of<T>(attempts: &mut Vec<BoxFuture<'_, T>>) -> T {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Answerer {
     Nobody,
-    /// Another node or program, or one that cannot be understood.
-    Other,
+    /// Another program, or a proxy that closes the connection.
+    Stranger,
+    /// A node that rejects the handshake.
+    Rejecting,
+    /// Another node than the one that was asked for. To a probe by address, which asks for none, this is the answer.
+    OtherNode,
     /// The member that was asked for. Its answer is final.
     Member,
 }
@@ -186,13 +190,14 @@ enum Answerer {
 impl Answerer {
     fn of(result: &Result<Dialled, DialError>, to: NodeId) -> Self {
         match result {
-            Ok(Dialled { answer: Answer::Probed(probe), .. }) if probe.member != to => Self::Other,
+            Ok(Dialled { answer: Answer::Probed(probe), .. }) if probe.member != to => Self::OtherNode,
             Ok(_)
             | Err(DialError::Refused(
                 Refusal::Removed | Refusal::WrongIncarnation { .. } | Refusal::UnknownMember,
             )) => Self::Member,
             Err(error) if error.is_absence() => Self::Nobody,
-            Err(_) => Self::Other,
+            Err(error) if error.is_rejection() => Self::Rejecting,
+            Err(_) => Self::Stranger,
         }
     }
 }
@@ -292,5 +297,17 @@ async fn greet(
         Ok(Some(answer)) => Ok(Dialled { reader, writer, answer, address: address.to_owned() }),
         Ok(None) => Err(DialError::Closed),
         Err(error) => Err(DialError::Handshake(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_first_address_hides_no_node_at_the_second() {
+        let errors = [DialError::ConnectTimeout, DialError::Closed, DialError::Handshake(FrameError::Cut)];
+        let [silent, closed, alert] = errors.map(|error| Answerer::of(&Err(error), NodeId(0)));
+        assert!(silent < closed && closed < alert && alert < Answerer::OtherNode);
     }
 }

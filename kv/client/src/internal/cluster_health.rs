@@ -171,7 +171,7 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether a change takes away the last voter that has a state, or the last one whose values are intact too. The others may be
+    /// Whether a change takes away the last voter that has a current state, intact values, or both. The others may be
     /// fetching theirs from it.
     fn loses_intact_values(&self, dry_run: &DryRun) -> bool {
         use Obstacle::{Starting, StateBehind, ValuesDamaged};
@@ -180,9 +180,9 @@ impl ClusterHealth {
                 |id| self.members.get(id).is_some_and(|health| !obstacles.iter().any(|it| health.has(*it)));
             dry_run.before.voters.iter().any(passes) && !dry_run.after.voters.iter().any(passes)
         };
-        (loses_last_without(&[Starting, StateBehind])
-            || loses_last_without(&[Starting, StateBehind, ValuesDamaged]))
-            && !raft::mutant!("remove-last-intact")
+        let kinds: [&[Obstacle]; 3] =
+            [&[Starting, StateBehind], &[ValuesDamaged], &[Starting, StateBehind, ValuesDamaged]];
+        kinds.into_iter().any(loses_last_without) && !raft::mutant!("remove-last-intact")
     }
 
     /// Why a membership change should not be made now, if it must keep the `required` writes working. Only the members in `confirmed`
@@ -386,6 +386,9 @@ mod tests {
         assert_eq!(refused(Obstacle::ValuesDamaged, &[1, 2, 3]), [false, false]);
         assert_eq!(refused(Obstacle::StateBehind, &[1, 2]), [false, true]);
         assert_eq!(refused(Obstacle::Unmeasured, &[2]), [false, true]);
+        let mut health = with_obstacle(Obstacle::ValuesDamaged, &[1, 2]);
+        health.members.insert(NodeId(3), Obstacle::StateBehind.into());
+        assert!(health.predict(&configuration, &[Change::Remove(NodeId(3))]).danger.is_some());
     }
 
     #[test]

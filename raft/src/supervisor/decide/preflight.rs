@@ -93,7 +93,7 @@ impl LifeCycle {
     }
 
     /// With a wrong certificate, or none, this member hears nothing from a majority that works. So a rejected handshake is not silence.
-    /// That counts only in the last round, because a node that stops during a probe can look the same.
+    /// It is remembered, like an answer, because that node may only be restarting. The verdict waits for the last round, in case it answers.
     fn unidentified_node(&self) -> Option<Objection> {
         let (address, error) = self.rejections.first_key_value()?;
         self.is_quiet().then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
