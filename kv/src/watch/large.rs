@@ -76,7 +76,6 @@ impl LargeRevision {
         reads: Option<&PastReads>,
         read: impl FnOnce(&Store, &History) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WatchError> {
-        raft::internal::task_step("watch-parts/part-is-due").await;
         let pinned = self.pinned.clone();
         let after = self.revision - 1;
         let job = move |store: &Store| {
@@ -123,8 +122,11 @@ impl LargeRevision {
             all.events += size.events;
             all.bytes += size.bytes;
             checksum = so_far;
+            raft::internal::task_step("watch-parts/part-measured").await;
             next = end.filter(|_| !raft::mutant!("watch-part-for-whole"));
         }
+        let revision = self.revision;
+        tracing::trace!(target: crate::state_machine::STORAGE, after = revision - 1, revision, events = all.events, "measured a revision in parts");
         let next = Some(self.start());
         Ok(RevisionParts { large: self, encode, part_bytes_max, left: all, checksum, next })
     }
@@ -191,6 +193,7 @@ impl RevisionParts {
     /// See [`PartError`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, PartError> {
         while self.left.events > 0 {
+            raft::internal::task_step("watch-parts/part-is-due").await;
             let id = self.large.part(self.next.ok_or(PartError::Changed)?, self.part_bytes_max);
             let encode = self.encode;
             let read = move |store: &Store, history: &History| store.parts.get(history, id, encode);

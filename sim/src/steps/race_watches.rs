@@ -12,6 +12,7 @@ use super::StoreSteps;
 use crate::explain::Site;
 use crate::report::Failure;
 use crate::simulation::HEAL_NS_MAX;
+use crate::workload::client::connect_patiently;
 use crate::workload::model::EVENTS;
 use crate::workload::view::KvView;
 
@@ -36,6 +37,32 @@ impl StoreSteps<'_> {
     /// The same from its newest revision. This range has all keys too, but the watch shares no events with the others.
     pub(super) fn watch_newest(&self, node: u8) {
         self.watch(node, KeyRange::From("0".into()), |reader| reader.revision().max(reader.compacted() + 1));
+    }
+
+    /// Reads the changes from revision `first` to the present one over the network. Only a client gets a large revision in parts.
+    pub(super) fn watch_as_client(&self, node: u8, first: u64) -> madsim::task::JoinHandle<Option<()>> {
+        let client = connect_patiently(&self.context, node);
+        let request = WatchRequest {
+            from: Some(first),
+            prev_kv: true,
+            ..WatchRequest::new(KeyRange::Prefix("".into()))
+        };
+        let invariants = self.context.invariants.clone();
+        let model = self.model.clone();
+        let last = model.now().revision();
+        tokio::spawn(async move {
+            let mut watch = client.watch(request.clone()).await.ok()?;
+            while watch.next_revision() <= last {
+                let next = watch.next_revision();
+                let events = watch.next().await.ok()?;
+                let revisions = next..=watch.next_revision() - 1;
+                let compacted = model.now().compacted();
+                if let Err(difference) = model.now().check_events(&request, revisions, &events, compacted) {
+                    invariants.fail(difference.failure(EVENTS, Site::on(node).revision(next)));
+                }
+            }
+            Some(())
+        })
     }
 
     fn watch(&self, node: u8, range: KeyRange, first_revision: fn(&KvReader) -> u64) {

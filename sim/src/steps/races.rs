@@ -104,8 +104,10 @@ impl StoreSteps<'_> {
                 self.finish(self.put_many_at_once()).await;
             }
             "watch-parts" => {
+                let first = self.model.now().revision() + 1;
                 self.finish(self.put_many_at_once()).await;
-                self.watch_history(node);
+                let errand = self.watch_as_client(node, first);
+                self.state.races.lock().errands.push((node, errand));
             }
             "repair" => _ = self.damage_large_value(node).await?,
             // The jobs of the store itself follow from writes and compactions, and so may one that is new.

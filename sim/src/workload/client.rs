@@ -546,6 +546,12 @@ pub fn connect_with_token(context: &RunContext, number: u16, node: u8, token: By
     connect_with(context, number, endpoints, timeout_ns, (options, None))
 }
 
+/// A client of one node, which waits for its answers even while a race holds its request.
+pub(crate) fn connect_patiently(context: &RunContext, node: u8) -> Client {
+    let timeout_ns = 30 * crate::simulation::SECOND;
+    connect_with(context, 1, vec![format!("n{node}:client")], timeout_ns, (ClientOptions::default(), None))
+}
+
 fn connect_with(
     context: &RunContext,
     number: u16,

@@ -97,7 +97,12 @@ impl<'a> Before<'a> {
         causes.extend(self.logged("wrote a checkpoint").find(reaches));
         causes.extend(self.logged("compacted the history").find(reaches));
         let covers = |at: &usize| reaches(at) && self.field(*at, "after") < Some(revision);
-        for what in ["read history from disk", "watchers must read the history", "replaced value files"] {
+        for what in [
+            "read history from disk",
+            "measured a revision in parts",
+            "watchers must read the history",
+            "replaced value files",
+        ] {
             causes.extend(self.logged(what).rfind(covers));
         }
         causes

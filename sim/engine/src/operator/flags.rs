@@ -122,6 +122,33 @@ impl<S: Service> Operator<'_, S> {
         Err(Failure::new("liveness", format!("{former} is not replaced; {}", self.describe())))
     }
 
+    /// It gets no answer from the others, but must not take them for lost.
+    pub(super) async fn force_with_wrong_certificate(&mut self) -> Result<(), Failure> {
+        let pod = self.random.range(0..self.size);
+        let cluster = self.pods.cluster(pod);
+        self.pods.stop(pod);
+        self.pods.note(&format!("p{pod} gets a certificate that the others reject"));
+        self.pods.allow_exit("cannot be asked");
+        self.pods.configure(pod, |it| it.has_wrong_certificate = true);
+        self.pods.configure(pod, |it| it.is_forced = true);
+        self.pods.start(pod);
+        let has_recovered = || self.pods.cluster(pod) != cluster;
+        let is_refused = || self.pods.last_exit(pod).is_some_and(|exit| exit.contains("cannot be asked"));
+        self.wait("a forced member decides", || has_recovered() || is_refused()).await?;
+        if has_recovered() {
+            let text = format!(
+                "p{pod} has recovered, although the others only reject its certificate; {}",
+                self.describe()
+            );
+            return Err(Failure::new("no member recovers beside its majority", text));
+        }
+        self.pods.stop(pod);
+        self.pods.configure(pod, |it| it.has_wrong_certificate = false);
+        self.pods.configure(pod, |it| it.is_forced = false);
+        self.pods.start(pod);
+        Ok(())
+    }
+
     /// One forced pod begins alone, and the others join it. If all are forced, they must bootstrap one cluster together.
     pub(super) async fn force_restored(&mut self) -> Result<(), Failure> {
         let saved = self.save_backup().await?;

@@ -45,7 +45,10 @@ impl<S: Service> Operator<'_, S> {
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         while !holds() {
             if self.context.time.now_ns() >= end_ns {
-                return Err(Failure::new(rule, self.describe()));
+                return Err(Failure::new(
+                    rule,
+                    format!("not within {} s; {}", HEAL_NS_MAX / SECOND, self.describe()),
+                ));
             }
             self.context.time.sleep(MILLISECOND).await;
             self.pods.watch();
@@ -425,8 +428,9 @@ impl<S: Service> Operator<'_, S> {
             }
         };
         let file = raft.snapshot_from(index).await;
-        let file = file
-            .map_err(|error| failed(format!("the request for a snapshot of entry {index} fails: {error}")))?;
+        let file = file.map_err(|error| {
+            failed(format!("the request for a snapshot of entry {index} fails: {error}; {}", self.describe()))
+        })?;
         let unreadable = |error| failed(format!("its snapshot cannot be read: {error}"));
         let mut frames = raft.snapshot_frames(&file).map_err(unreadable)?;
         let mut bytes = Vec::new();

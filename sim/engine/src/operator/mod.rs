@@ -54,6 +54,7 @@ pub async fn run<S: Service>(
     let mut operator =
         Operator { context, pods: Pods::new(context, service), random: Random::new(0), size: 3 };
     let result = Box::pin(operator.run(&steps)).await;
+    operator.pods.note("the steps have ended, so all pods are switched off");
     (0..PODS).for_each(|pod| operator.pods.tear_down(pod));
     result
 }

@@ -39,7 +39,7 @@ pub(crate) fn needs(step: &str, scenario: &Scenario, has_etcd_api: bool) -> &'st
     let sends_snapshots = scenario.nodes >= 3 && scenario.storage.retain_log_bytes == 0;
     match job {
         _ if is_of_etcd_api => "a call of etcd's API that gets so far: try another seed, with skips at 0",
-        "watch-parts" => "a run that has drawn small parts: try another seed, with skips at 0",
+        "watch-parts" => "small parts: set extreme in the scenario, with skips at 0",
         "compaction" => "an automatic compaction: try another seed, with skips at 0",
         "transfer" | "load" if !sends_snapshots => "three nodes or more, and a retain_log_bytes of 0",
         _ => "its job to run often: try a smaller checkpoint_bytes or another seed, with skips at 0",

@@ -266,7 +266,10 @@ fn explain_state(steps: &mut Vec<Step>, node: u8, status: &NodeStatus, state: &S
         }
         MachineState::Current if core.applied < core.commit => {
             let (applied, commit) = (core.applied, core.commit);
-            let line = format!("n{node} has applied {applied} of {commit} committed entries{since}");
+            let line = format!(
+                "n{node} has applied {applied} of {commit} committed entries, and waits at entry {}{since}",
+                applied.next()
+            );
             (Reason::Apply, line, None)
         }
         MachineState::Current => return,

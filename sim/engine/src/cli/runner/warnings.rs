@@ -72,6 +72,7 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
 /// Names the races of a plan that have tested nothing in a run that reached these `pairs`.
 pub(crate) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
     let Ok(plan) = Plan::load(path) else { return };
+    let mut warned = std::collections::BTreeSet::new();
     for race::Race { step, rivals, .. } in plan.races.iter().filter(|race| !race.rivals.is_empty()) {
         if rivals.iter().any(|rival| pairs.contains_key(&race::pair_name(step, *rival))) {
             continue;
@@ -85,7 +86,10 @@ pub(crate) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
                 race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
             ),
         };
-        eprintln!("warning: {}: no event has raced with the step {step}, {why}", path.display());
+        let text = format!("no event has raced with the step {step}, {why}");
+        if warned.insert(text.clone()) {
+            eprintln!("warning: {}: {text}", path.display());
+        }
     }
 }
 
