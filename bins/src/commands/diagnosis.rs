@@ -240,7 +240,8 @@ impl Facts<'_> {
         }
         match (has_formed, missing) {
             (false, 0) => format!(
-                "the cluster is forming: {count}; a member that waits for disk space says so in its log; try again in a moment"
+                "the cluster is forming: {count}; or its members have not opened their data yet, and their logs say if they wait for \
+                 disk space; try again in a moment"
             ),
             (false, _) => format!("{state}: {count}, and the first start needs all; start {start}"),
             (true, 0) if up.iter().any(is_starting) => format!(

@@ -321,9 +321,17 @@ fn space(space: Space) -> &'static str {
 }
 
 fn short_of_space(report: &NodeReport) -> Option<String> {
+    if report.space == Space::Ample {
+        return None;
+    }
     let free = report.free_bytes.map_or_else(|| "little".to_owned(), size);
-    (report.space != Space::Ample)
-        .then(|| format!("node {} is short of disk space ({free} free)\n", report.id))
+    let advice = match report.free_bytes {
+        Some(0) => {
+            "; it even lacks a part of the reserve that deletes need, and its log names the missing_bytes"
+        }
+        _ => "",
+    };
+    Some(format!("node {} is short of disk space ({free} free){advice}\n", report.id))
 }
 
 /// What the leader refuses because too few voters have disk space, by their last reports to it.

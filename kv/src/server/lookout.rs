@@ -94,7 +94,10 @@ impl Lookout {
         // A member and its successor have the same address.
         let mut seen = BTreeSet::new();
         let found = found.filter(|concern| concern.member.is_none_or(|id| seen.insert(id)));
-        let differences = list.iter().flat_map(|list| of_list(&configuration, list));
+        // A new member that still waits for its state knows only the founders.
+        let knows_members = configuration.contains(node.raft().id());
+        let compared = list.iter().filter(|list| knows_members || list.is_err());
+        let differences = compared.flat_map(|list| of_list(&configuration, list));
         let folders = files.iter().filter(|name| is_set_aside(name)).map(|name| Concern {
             kind: ConcernKind::DataSetAside,
             member: None,

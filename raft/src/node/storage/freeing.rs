@@ -362,16 +362,24 @@ impl<S: StateMachine> Storage<S> {
                 self.discard_timer.must_be_verified = Some(through);
                 return Some(through);
             }
-            None if self.discard_timer.has_asked_once() => tracing::warn!(
-                own_bytes,
-                free_bytes,
-                "this member lacks disk space, and no majority of the voters holds an intact state that would fit in place of its \
-                 own; remove the files of other programs, enlarge its disk, or replace it. Deleting keys and compacting helps too, but \
-                 first takes space: if release 0.3.0 has filled the disk, enlarge it before that"
-            ),
+            None if self.discard_timer.has_asked_once() => self.advise_on_space(),
             None => {}
         }
         None
+    }
+
+    /// This member stays short of space, and a discard would not help.
+    fn advise_on_space(&self) {
+        let advice = if self.space.fits(self.space.cleanup_bytes()) {
+            "delete keys and compact, or enlarge its disk"
+        } else {
+            "enlarge its disk, or remove the files of other programs. Deleting keys first takes space, and its cleanup reserve is \
+             not whole, as after release 0.3.0 has filled a disk"
+        };
+        tracing::warn!(
+            missing_bytes = self.missing_bytes(),
+            "this member lacks disk space: {advice}. It keeps its data, because no majority of the voters offers a smaller state"
+        );
     }
 
     /// Removes the store, the snapshots, and the log up to `through`.
