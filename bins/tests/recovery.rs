@@ -325,6 +325,12 @@ fn a_recovery_is_refused_while_a_majority_answers() {
     let refused = recover(&cluster, &[3], &["--apply"]);
     assert!(code(&refused) == 2 && stderr(&refused).contains("are a majority"), "{}", stderr(&refused));
     assert_eq!(files(&cluster.data_dir(3)), before);
+
+    // Nor does it erase files behind a link.
+    let logs = cluster.data_dir(3).join("logs");
+    std::fs::rename(&logs, logs.with_file_name("elsewhere")).unwrap();
+    std::os::unix::fs::symlink("elsewhere", &logs).unwrap();
+    assert!(stderr(&recover(&cluster, &[3], &["--apply"])).contains("is a symbolic link"));
 }
 
 #[test]

@@ -435,6 +435,27 @@ impl ServeArgs {
         self.data_dir.clone().or_else(default)
     }
 
+    /// Fails if a default of etcd replaces a setting of the configuration file. A leftover `ETCD_NAME` would otherwise bootstrap an
+    /// empty cluster in another directory.
+    pub(crate) fn check_etcd_defaults(&self) -> Result<(), ConfigError> {
+        let Some(path) = &self.config else { return Ok(()) };
+        let in_file = NodeConfig::places_in(path)?;
+        for (key, flag, is_given) in [
+            ("data_dir", "--data-dir", self.data_dir.is_some()),
+            ("peer_listen", "--listen-peer-urls", self.peer_listen.is_some()),
+            ("client_listen", "--listen-client-urls", self.client_listen.is_some()),
+        ] {
+            if self.names_members() && in_file.contains(&key) && !is_given {
+                return Err(ConfigError::Value(format!(
+                    "`{key}` in {} has no effect beside etcd's options for members, such as --name or ETCD_NAME; give {flag} too, or \
+                     remove those",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Lets a restore into the data directory decide on the members, if etcd's options name them.
     pub(crate) fn after_restore(mut self) -> Result<Self, ConfigError> {
         if let Some(dir) = self.data_dir().filter(|_| self.names_members()) {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,6 +152,7 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
             )));
         }
         expect_owner(dir)?;
+        expect_no_link(dir)?;
         crate::owner::expect_writable(dir)?;
         expect_majority_lost(&plan).await?;
         let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
@@ -200,9 +201,7 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
         Objection::Majority { .. } | Objection::Led { .. } => {
             "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
         }
-        Objection::Unidentified { .. } => {
-            "this command has no certificate, so stop all members first. Or start this one with --force-new-cluster, which uses its TLS settings"
-        }
+        Objection::Unidentified { .. } => "this command has no certificate, so stop all members first",
         _ => {
             "`raftkv conflict` compares this directory with the other side, and says how to go on with either"
         }
@@ -213,6 +212,25 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
 fn chosen_dir(plan: &Plan) -> &Path {
     let chosen = plan.survivors.iter().find(|survivor| survivor.member == plan.chosen);
     chosen.map_or(Path::new(""), |survivor| &survivor.path)
+}
+
+/// A folder of this data directory that is a symbolic link.
+pub(crate) fn linked_folder(dir: &Path) -> Option<PathBuf> {
+    let folders = [datadir::LOGS, datadir::SNAPSHOTS, datadir::STORE].map(|name| dir.join(name));
+    folders.into_iter().find(|path| path.is_symlink())
+}
+
+/// `cp -a` copies a link, and not its files. A recovery of such a copy would erase those of the original.
+fn expect_no_link(dir: &Path) -> Result<(), Failure> {
+    let Some(link) = linked_folder(dir) else { return Ok(()) };
+    Err(Failure::NotDone(format!(
+        "{} is a symbolic link, and a recovery would erase files that another directory may share; replace the link by a copy of them",
+        link.display()
+    )))
+}
+
+fn is_quarantine(dir: &Path) -> bool {
+    dir.file_name().is_some_and(|name| datadir::is_quarantine(&name.to_string_lossy()))
 }
 
 /// With `sudo`, the new files would belong to root, and the member could not start.
@@ -289,6 +307,11 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         }
         lines.push(("may be lost", format!("writes after revision {safe} that reached none of these logs")));
     }
+    if plan.survivors.iter().any(|survivor| is_quarantine(&survivor.path)) {
+        let text =
+            "all writes since the folders removed-* were set aside; the line above does not know of them";
+        lines.push(("may be lost", text.to_owned()));
+    }
     lines.extend(plan.is_copy.then(|| {
         (
             "closed",
@@ -321,6 +344,13 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     }
     let (member, revision) = (plan.chosen.0, plan.new_revision());
     lines.push(("afterwards", format!("member {member} alone is a new cluster at revision {revision}; old members stop when they reach it")));
+    if is_quarantine(chosen_dir(plan)) {
+        let text = format!(
+            "move the content of {} into an empty data directory, and start the member there",
+            chosen_dir(plan).display()
+        );
+        lines.push(("afterwards", text));
+    }
     lines
 }
 

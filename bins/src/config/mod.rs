@@ -271,6 +271,17 @@ impl NodeConfig {
         Self::resolve(file, overrides)
     }
 
+    /// Those of the settings `data_dir`, `peer_listen` and `client_listen` that the file at `path` has.
+    pub(crate) fn places_in(path: &Path) -> Result<Vec<&'static str>, ConfigError> {
+        let file = parse(path, &read_text(path)?)?;
+        let places = [
+            file.data_dir.map(|_| "data_dir"),
+            file.peer_listen.map(|_| "peer_listen"),
+            file.client_listen.map(|_| "client_listen"),
+        ];
+        Ok(places.into_iter().flatten().collect())
+    }
+
     fn resolve(file: File, flags: Overrides) -> Result<Self, ConfigError> {
         let wrong = |message: String| Err(ConfigError::Value(message));
         let Some(id) = flags.id.or(file.id) else {

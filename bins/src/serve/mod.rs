@@ -287,26 +287,22 @@ fn warn_about_data_dir(dir: &Path) {
     if let Some(warning) = crate::owner::warning(dir) {
         tracing::warn!("{warning}");
     }
-    for name in [raft::datadir::LOGS, raft::datadir::SNAPSHOTS, raft::datadir::STORE] {
-        let path = dir.join(name);
-        if path.is_symlink() {
-            tracing::warn!(
-                "{} is a symbolic link, but a data directory belongs on one disk: the free space of another is not measured, and a \
-                 recovery or a rejoin replaces the link by a folder",
-                path.display()
-            );
-        }
+    if let Some(link) = crate::commands::recover::linked_folder(dir) {
+        tracing::warn!(
+            "{} is a symbolic link, but a data directory belongs on one disk: the free space of another is not measured, a copy of \
+             the directory shares these files, and a member that joins again gets a plain folder",
+            link.display()
+        );
     }
 }
 
-pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    if args.version {
-        // Scripts look for etcd's first line.
-        let versions =
-            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::version::VERSION);
-        return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
-    }
+/// Reads all settings, starts the log, and warns of doubtful ones. Also returns the member whose data the directory has.
+fn configure(
+    args: ServeArgs,
+    global: &GlobalArgs,
+) -> Result<(ServeArgs, NodeConfig, Option<raft::core::NodeId>), Failure> {
     let (args, log_format) = args.with_config_file(global.log_format)?;
+    let defaults = args.check_etcd_defaults();
     let args = args.after_restore()?;
     let member = args
         .data_dir()
@@ -316,12 +312,28 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
+    match defaults {
+        // A member that has run with these settings must go on running.
+        Err(error) if member.is_some() => tracing::warn!("{error}"),
+        defaults => defaults?,
+    }
     args.etcd.open_logs_and_warn(&config.tls);
     warn_about_data_dir(&config.data_dir);
     for address in config.addresses_without_certificates() {
         let url = address::url(address, "http");
         tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");
     }
+    Ok((args, config, member))
+}
+
+pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    if args.version {
+        // Scripts look for etcd's first line.
+        let versions =
+            format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::version::VERSION);
+        return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
+    }
+    let (args, config, member) = configure(args, global)?;
     let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
     let mut nets = Nets::new(&config)?;
     let following =

@@ -39,6 +39,16 @@ pub(crate) struct ProbeRound {
 }
 
 impl ProbeRound {
+    pub(crate) fn add(&mut self, address: &str, result: Result<(ProbedPeer, Bytes), DialError>) {
+        match result {
+            Ok(answer) => self.answers.push(answer),
+            Err(error) if error.is_rejection() && !crate::mutant!("rejection-is-silence") => {
+                self.rejections.insert(address.to_owned(), error.explain(NO_ID, NO_ID));
+            }
+            Err(_) => {}
+        }
+    }
+
     pub(crate) fn peers(&self) -> Vec<ProbedPeer> {
         self.answers.iter().map(|(peer, _)| peer.clone()).collect()
     }
@@ -126,18 +136,13 @@ impl Prober {
         let results = join_all(addresses.iter().map(|address| self.probe(address, None))).await;
         let mut round = ProbeRound::default();
         for (address, result) in addresses.iter().zip(results) {
-            match result {
-                Ok(answer) => round.answers.push(answer),
-                Err(error) if error.is_rejection() && !crate::mutant!("rejection-is-silence") => {
-                    round.rejections.insert(address.clone(), error.explain(NO_ID, NO_ID));
-                }
-                Err(_) => {}
-            }
+            round.add(address, result);
         }
         round
     }
 
-    async fn probe(
+    /// [`look`](Self::look) with a typed error.
+    pub(crate) async fn probe(
         &self,
         address: &str,
         own: Option<(&Identity, &str)>,

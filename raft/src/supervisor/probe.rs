@@ -16,11 +16,13 @@ use super::{PANICKED, Supervisor, at};
 use crate::address::overlap;
 use crate::blocking::run_on;
 use crate::clock::{self, BoxFuture};
+use crate::formation::ProbeRound;
 use crate::identity::Identity;
 use crate::lineage;
 use crate::node::StartError;
 use crate::node::start::origin;
 use crate::snapshot::{self, restore_dir};
+use crate::transport::dial::DialError;
 
 /// How long an ordinary restart waits for the others. The member probes again while it runs.
 pub(super) const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,9 +50,10 @@ impl Supervisor {
             also.retain(|address| !list.values().any(|listed| overlap(listed, address)));
             let addresses: BTreeSet<&String> =
                 list.values().chain(&also).filter(|it| *it != self.own_address(&list)).collect();
-            let probes =
-                addresses.into_iter().map(|address| self.probe(address, &list, identity.as_ref(), timeout));
-            let mut peers: Vec<ProbedPeer> = join_all(probes).await.into_iter().flatten().collect();
+            let round = self.probe(&addresses, &list, identity.as_ref(), timeout).await;
+            let answers = round.answers.into_iter();
+            let mut peers: Vec<ProbedPeer> =
+                answers.map(|(peer, context)| self.with_context(peer, &context, &list)).collect();
 
             // The files of a running member cannot be read.
             if let LocalState::Member(member) = &mut own
@@ -72,6 +75,7 @@ impl Supervisor {
                 }
             }
             let mut view = View::new(own, list, peers);
+            view.rejections = round.rejections;
             view.is_list_foreign = phase == Phase::Starting && is_foreign_at_start(&view, &self.advertised);
             Ok(view)
         })
@@ -83,25 +87,40 @@ impl Supervisor {
 
     async fn probe(
         &self,
-        address: &String,
+        addresses: &BTreeSet<&String>,
         list: &List,
         identity: Option<&Identity>,
         timeout: Option<Duration>,
-    ) -> Option<ProbedPeer> {
-        let probing = self.prober.look(address, identity.map(|identity| (identity, self.own_address(list))));
-        let (mut peer, context) = match timeout {
-            Some(timeout) => clock::timeout(&*self.clock, timeout, probing).await.ok()?.ok()?,
-            None => probing.await.ok()?,
-        };
-        match Announcement::decode(&context) {
+    ) -> ProbeRound {
+        let own = identity.map(|identity| (identity, self.own_address(list)));
+        let mut probes = Vec::new();
+        for address in addresses {
+            probes.push(async move {
+                let probing = self.prober.probe(address, own);
+                let Some(timeout) = timeout else { return probing.await };
+                clock::timeout(&*self.clock, timeout, probing).await.unwrap_or(Err(DialError::ConnectTimeout))
+            });
+        }
+        let results = join_all(probes).await;
+        let mut round = ProbeRound::default();
+        for (address, result) in addresses.iter().zip(results) {
+            round.add(address, result);
+        }
+        round
+    }
+
+    /// Adds what the peer's context says: its name, or an announcement.
+    fn with_context(&self, mut peer: ProbedPeer, context: &bytes::Bytes, list: &List) -> ProbedPeer {
+        match Announcement::decode(context) {
             Some(Announcement::BeginsAlone) => peer.is_recovering = true,
             Some(Announcement::HasSeenCluster) => peer.has_seen_cluster = true,
             None => {}
         }
         // A list without names has the addresses in their place.
-        let name = (self.naming.read)(&context);
+        let name = (self.naming.read)(context);
+        let address = &peer.address;
         peer.has_listed_name = list.get(&name) == Some(address) || list.get(address) == Some(address);
-        Some(peer)
+        peer
     }
 
     /// If the peer's cluster has replaced or removed this member, finds out whether it has all of this member's writes.

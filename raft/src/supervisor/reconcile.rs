@@ -242,7 +242,10 @@ impl<R: Send + 'static> Rounds<'_, R> {
                 }
             };
             let found = (self.supervisor.naming.read)(&node.context);
-            if found != *name {
+            if found != *name && node.joining && node.cluster.is_some() {
+                self.warnings
+                    .insert(format!("the node at {address} is told to recover, although this cluster works"));
+            } else if found != *name {
                 self.warnings
                     .insert(format!("{name} is listed at {address}, but the node there is {found:?}"));
             } else if node.cluster.is_some() && node.cluster != self.raft.cluster() {

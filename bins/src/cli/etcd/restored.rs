@@ -112,7 +112,8 @@ impl EtcdArgs {
             own_name: self.name().to_owned(),
             named: Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }
                 .listed()?,
-            listed: self.listed().unwrap_or_default(),
+            // Without the list, it could not find the old cluster.
+            listed: self.listed()?,
             has_list_file: self.initial_cluster_file.is_some(),
             heals,
         };
@@ -122,7 +123,8 @@ impl EtcdArgs {
             Founders::OnlyItself => {
                 // Its own flags know best how it is reached.
                 if self.initial_advertise_peer_urls.is_none() {
-                    self.initial_advertise_peer_urls = restore.listed.get(&restore.own_name).cloned();
+                    let listed = restore.listed.get(&restore.own_name);
+                    self.initial_advertise_peer_urls = listed.or(restore.named.values().next()).cloned();
                 }
                 self.initial_cluster = None;
                 self.initial_cluster_file = None;

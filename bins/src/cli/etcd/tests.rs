@@ -235,6 +235,15 @@ fn variables_stand_for_flags_that_are_not_given() {
 }
 
 #[test]
+fn a_default_of_etcd_replaces_no_setting_of_the_file_in_silence() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "data_dir = '/d'").unwrap();
+    let passes =
+        |flags| serve(&format!("--config {} {flags}", file.path().display())).check_etcd_defaults().is_ok();
+    assert_eq!(["", "--name a", "--name a --data-dir /e"].map(passes), [true, false, true]);
+}
+
+#[test]
 fn flags_may_begin_with_one_dash() {
     let cli = Cli::command();
     let command = cli.find_subcommand("serve").unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-use clap::Command;
+use clap::{Arg, Command};
 
 /// The flag for a variable's name without its prefix.
 pub(super) fn flag_name(name: &str) -> String {
@@ -21,10 +21,15 @@ pub(super) fn is_given(flag: &str, args: &[OsString], command: &Command) -> bool
     let given = args.iter().filter_map(|arg| arg.to_str()?.strip_prefix("--")?.split('=').next());
     let given: Vec<&str> = given.collect();
     command.get_arguments().any(|arg| {
-        let mut names = arg.get_all_aliases().unwrap_or_default();
-        names.extend(arg.get_long());
+        let names = names(arg);
         names.contains(&flag) && names.iter().any(|name| given.contains(name))
     })
+}
+
+fn names(arg: &Arg) -> Vec<&str> {
+    let mut names = arg.get_all_aliases().unwrap_or_default();
+    names.extend(arg.get_long());
+    names
 }
 
 /// `None` if the server takes the variable, or if that does not look like one of its settings.
@@ -38,7 +43,8 @@ pub(super) fn why_ignored(variable: &str, serve: &Command) -> Option<String> {
     if is_taken || is_for_another_program(variable) {
         return None;
     }
-    let is_flag = serve.get_arguments().any(|arg| arg.get_long() == Some(&flag));
+    let is_flag = flag != "version"
+        && serve.get_arguments().any(|arg| !arg.is_global_set() && names(arg).contains(&flag.as_str()));
     Some(match prefix {
         "ETCD" if is_flag => format!("it may be meant for another program; use --{flag}"),
         _ if is_flag => format!("this setting has no such variable; use --{flag}"),
@@ -51,7 +57,8 @@ fn is_for_another_program(variable: &str) -> bool {
     let is_service_link =
         variable.ends_with("_SERVICE_HOST") || variable.split('_').any(|word| word == "PORT");
     // These are for the systemd unit, and for the commands of a client.
-    is_service_link || ["RAFTKV_ARGS", "RAFTKV_PASSWORD"].contains(&variable)
+    let of_others = ["ARGS", "CACERT", "CERT", "ENDPOINTS", "KEY", "PASSWORD", "USER"];
+    is_service_link || variable.strip_prefix("RAFTKV_").is_some_and(|name| of_others.contains(&name))
 }
 
 #[cfg(test)]
@@ -69,15 +76,22 @@ mod tests {
     #[test]
     fn a_variable_is_taken_or_reported() {
         let serve = crate::cli::serve_command();
-        for quiet in
-            ["ETCD_DATA_DIR", "ETCD_ROOT_PASSWORD_FILE", "RAFTKV_ZONE", "ETCD_PORT_2379_TCP", "LC_ALL"]
-        {
+        for quiet in [
+            "ETCD_DATA_DIR",
+            "ETCD_ROOT_PASSWORD_FILE",
+            "RAFTKV_ZONE",
+            "ETCD_PORT_2379_TCP",
+            "RAFTKV_ENDPOINTS",
+            "LC_ALL",
+        ] {
             assert_eq!(why_ignored(quiet, &serve), None, "{quiet}");
         }
         for (variable, reason) in [
             ("ETCD_BACKUP_DIR", "use --backup-dir"),
             ("RAFTKV_SELF_HEALING", "use --self-healing"),
             ("ETCD_ROOT_PASSWORD", "no setting"),
+            ("RAFTKV_LISTEN_CLIENT_URLS", "use --listen-client-urls"),
+            ("ETCD_VERSION", "no setting"),
             ("RAFTKV_ZOEN", "no setting"),
         ] {
             assert!(why_ignored(variable, &serve).unwrap().contains(reason), "{variable}");

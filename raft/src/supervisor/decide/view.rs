@@ -91,7 +91,6 @@ pub struct View {
     /// Whether the list seems to be that of another cluster. While the member runs, that means that it has the address of none of
     /// its cluster's members.
     pub(crate) is_list_foreign: bool,
-    /// Only a pre-flight check fills this in.
     pub(crate) rejections: Rejections,
 }
 
