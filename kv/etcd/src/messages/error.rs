@@ -164,7 +164,7 @@ impl From<Error> for Status {
 /// its last attempt was told.
 pub(crate) fn status(error: &ClientError) -> Status {
     if let ClientError::NotDone(ClientReason::Server { reason: ServerReason::AnswerTooLarge, .. }) = error {
-        let why = "the answer does not fit into this member's memory; ask for fewer keys, or for their own order over gRPC";
+        let why = "the answer does not fit into this member's memory; ask for fewer keys, or for their own order over gRPC, or write without prev_kv";
         return Status::resource_exhausted(format!("etcdserver: {why}"));
     }
     // etcd has no such errors. Clients take these as passing, and try another endpoint for a read.
