@@ -4,18 +4,17 @@
 //! connections for a member that is dead, and then closes them, so this file tells the two apart.
 
 use std::io::{self, ErrorKind};
-use std::time::Duration;
+use std::sync::Arc;
 
 use raft::address;
-use raft::clock::{self, BoxFuture, Clock, RealClock};
+use raft::clock::{BoxFuture, RealClock};
+use raft::formation::Prober;
 use raft::net::{BoxStream, Listener, Net};
+use raft::transport::PeerOptions;
 use raftkv_tls::Credentials;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{NodeNet, TCP};
-
-/// How much longer than last time a proxy may take to close a connection.
-const CLOSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The network between members. Each URL says whether to use TLS, so members can move to it one at a time.
 pub(crate) struct PeerNet {
@@ -55,11 +54,9 @@ impl Net for PeerNet {
 }
 
 async fn connect_tls(credentials: &Credentials, stream: BoxStream, address: &str) -> io::Result<BoxStream> {
-    let began = RealClock.now();
     match credentials.connect(stream, address).await {
         Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
-            let patience = RealClock.now().since(began) + CLOSE_MARGIN;
-            if !keeps_idle_connection(address, patience).await? {
+            if !answers_without_tls(address).await {
                 return Err(error);
             }
             Err(mismatch("the other side has closed the connection; check that it uses TLS"))
@@ -68,10 +65,10 @@ async fn connect_tls(credentials: &Credentials, stream: BoxStream, address: &str
     }
 }
 
-/// A member without TLS waits for a hello. A proxy without a member closes the connection unasked.
-async fn keeps_idle_connection(address: &str, patience: Duration) -> io::Result<bool> {
-    let mut stream = TCP.connect(address).await?;
-    Ok(clock::timeout(&RealClock, patience, stream.read_u8()).await.is_err())
+/// The probe has no identity, and its answer is used for nothing else.
+async fn answers_without_tls(address: &str) -> bool {
+    let prober = Prober::new(Arc::new(RealClock), Arc::new(NodeNet::default()), PeerOptions::default());
+    prober.identify(address).await.is_ok()
 }
 
 /// Fails unless a TLS server is at the other end. That answers plain bytes with an alert.
@@ -92,9 +89,8 @@ mod tests {
     async fn a_proxy_for_a_dead_member_is_no_mismatch() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(keeps_idle_connection(&address, Duration::from_millis(10)).await.unwrap());
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
-        assert!(!keeps_idle_connection(&address, Duration::from_secs(60)).await.unwrap());
+        assert!(!answers_without_tls(&address).await);
         let peers = PeerNet { net: NodeNet::default(), uses_tls: true };
         assert_ne!(peers.connect(&address).await.err().unwrap().kind(), ErrorKind::InvalidData);
     }
