@@ -439,13 +439,16 @@ impl ServeArgs {
     /// empty cluster in another directory.
     pub(crate) fn check_etcd_defaults(&self) -> Result<(), ConfigError> {
         let Some(path) = &self.config else { return Ok(()) };
-        let in_file = NodeConfig::places_in(path)?;
-        for (key, flag, is_given) in [
-            ("data_dir", "--data-dir", self.data_dir.is_some()),
-            ("peer_listen", "--listen-peer-urls", self.peer_listen.is_some()),
-            ("client_listen", "--listen-client-urls", self.client_listen.is_some()),
+        let in_file = crate::config::SetInFile::read(path)?;
+        for (key, flag, is_replaced) in [
+            ("data_dir", "--data-dir", in_file.data_dir && self.data_dir.is_none()),
+            ("members", "--initial-cluster", in_file.members && !self.etcd.has_list()),
+            // These imply the directory `/var/raftkv/ID`.
+            ("members", "--data-dir", in_file.members && self.data_dir.is_none()),
+            ("peer_listen", "--listen-peer-urls", in_file.peer_listen && self.peer_listen.is_none()),
+            ("client_listen", "--listen-client-urls", in_file.client_listen && self.client_listen.is_none()),
         ] {
-            if self.names_members() && in_file.contains(&key) && !is_given {
+            if self.names_members() && is_replaced {
                 return Err(ConfigError::Value(format!(
                     "`{key}` in {} has no effect beside etcd's options for members, such as --name or ETCD_NAME; give {flag} too, or \
                      remove those",

@@ -221,7 +221,7 @@ pub(crate) fn linked_folder(dir: &Path) -> Option<PathBuf> {
 }
 
 /// `cp -a` copies a link, and not its files. A recovery of such a copy would erase those of the original.
-fn expect_no_link(dir: &Path) -> Result<(), Failure> {
+pub(crate) fn expect_no_link(dir: &Path) -> Result<(), Failure> {
     let Some(link) = linked_folder(dir) else { return Ok(()) };
     Err(Failure::NotDone(format!(
         "{} is a symbolic link, and a recovery would erase files that another directory may share; replace the link by a copy of them",
@@ -230,7 +230,13 @@ fn expect_no_link(dir: &Path) -> Result<(), Failure> {
 }
 
 fn is_quarantine(dir: &Path) -> bool {
+    let dir = dir.canonicalize().unwrap_or_default();
     dir.file_name().is_some_and(|name| datadir::is_quarantine(&name.to_string_lossy()))
+}
+
+/// Whether the survivors have every acknowledged write. A cluster has gone on after it quarantined a folder, so such a one proves nothing.
+fn is_complete(plan: &Plan) -> bool {
+    plan.is_complete && !plan.survivors.iter().any(|survivor| is_quarantine(&survivor.path))
 }
 
 /// With `sudo`, the new files would belong to root, and the member could not start.
@@ -286,7 +292,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         "kept",
         format!("the log of member {} up to entry {}: revision {last}", plan.chosen.0, plan.last.entry.index),
     ));
-    if plan.is_complete && plan.skipped.is_empty() {
+    if is_complete(plan) && plan.skipped.is_empty() {
         lines.push((
             "safe",
             format!(
@@ -297,7 +303,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     } else {
         lines.push(("safe", format!("everything up to revision {safe}")));
     }
-    if !plan.is_complete {
+    if !is_complete(plan) {
         if safe < last {
             let first = safe + 1;
             lines.push((
@@ -306,11 +312,6 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
             ));
         }
         lines.push(("may be lost", format!("writes after revision {safe} that reached none of these logs")));
-    }
-    if plan.survivors.iter().any(|survivor| is_quarantine(&survivor.path)) {
-        let text =
-            "all writes since the folders removed-* were set aside; the line above does not know of them";
-        lines.push(("may be lost", text.to_owned()));
     }
     lines.extend(plan.is_copy.then(|| {
         (
@@ -372,7 +373,7 @@ fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
         "chosen": json_id(plan.chosen.0),
         "safe": point(plan.safe),
         "kept": point(plan.last),
-        "complete": plan.is_complete && plan.skipped.is_empty(),
+        "complete": is_complete(plan) && plan.skipped.is_empty(),
         "closed": plan.is_copy,
         "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
         "lost_values": plan.lost.iter().map(damaged_version).collect::<Value>(),

@@ -261,6 +261,26 @@ pub(crate) struct NodeConfig {
     pub(crate) log_level: String,
 }
 
+/// Which of the settings for which etcd has defaults a configuration file has.
+pub(crate) struct SetInFile {
+    pub(crate) data_dir: bool,
+    pub(crate) peer_listen: bool,
+    pub(crate) client_listen: bool,
+    pub(crate) members: bool,
+}
+
+impl SetInFile {
+    pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
+        let file = parse(path, &read_text(path)?)?;
+        Ok(Self {
+            data_dir: file.data_dir.is_some(),
+            peer_listen: file.peer_listen.is_some(),
+            client_listen: file.client_listen.is_some(),
+            members: !file.members.is_empty(),
+        })
+    }
+}
+
 impl NodeConfig {
     /// Reads the file, if given, and applies the flags.
     pub(crate) fn load(path: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
@@ -269,17 +289,6 @@ impl NodeConfig {
             Some(path) => parse(path, &read_text(path)?)?,
         };
         Self::resolve(file, overrides)
-    }
-
-    /// Those of the settings `data_dir`, `peer_listen` and `client_listen` that the file at `path` has.
-    pub(crate) fn places_in(path: &Path) -> Result<Vec<&'static str>, ConfigError> {
-        let file = parse(path, &read_text(path)?)?;
-        let places = [
-            file.data_dir.map(|_| "data_dir"),
-            file.peer_listen.map(|_| "peer_listen"),
-            file.client_listen.map(|_| "client_listen"),
-        ];
-        Ok(places.into_iter().flatten().collect())
     }
 
     fn resolve(file: File, flags: Overrides) -> Result<Self, ConfigError> {

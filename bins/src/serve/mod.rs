@@ -302,6 +302,7 @@ fn configure(
     global: &GlobalArgs,
 ) -> Result<(ServeArgs, NodeConfig, Option<raft::core::NodeId>), Failure> {
     let (args, log_format) = args.with_config_file(global.log_format)?;
+    // The next step fills in the default directory. The result is judged once the member is known.
     let defaults = args.check_etcd_defaults();
     let args = args.after_restore()?;
     let member = args

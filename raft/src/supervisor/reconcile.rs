@@ -242,7 +242,9 @@ impl<R: Send + 'static> Rounds<'_, R> {
                 }
             };
             let found = (self.supervisor.naming.read)(&node.context);
-            if found != *name && node.joining && node.cluster.is_some() {
+            // During its pre-flight check, a member answers like this, and without its name.
+            let is_recovering = found.is_empty() && node.joining && node.cluster.is_some();
+            if is_recovering {
                 self.warnings
                     .insert(format!("the node at {address} is told to recover, although this cluster works"));
             } else if found != *name {

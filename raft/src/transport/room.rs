@@ -12,8 +12,8 @@ use super::transfer::FileName;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "receiving and loading a snapshot of {bytes} bytes needs at least {needed} bytes of free disk space, but only {free} are \
-     free; nothing was changed. Free some space or enlarge the disk, and it will be sent again. A folder \
-     removed-* in that data directory may go now, unless you miss data"
+     free; nothing was changed. Free some space or enlarge the disk, and it will be sent again. If that data \
+     directory has a folder removed-*, move it to another disk, or save a backup of the cluster and delete it"
 )]
 pub(super) struct Shortage {
     bytes: u64,

@@ -76,7 +76,8 @@ impl RunContext {
             Condition::Cut(from, to) | Condition::Disturbed(from, to) => from == node || to == node,
             // A member that has been down all the time is not among those that it must reach.
             Condition::Crashed(_) | Condition::ShutDown(_) | Condition::DiskFailed(_) => {
-                *times.start() >= since_ns || *times.end() != u64::MAX
+                let is_still_down = *times.end() == u64::MAX;
+                *times.start() >= since_ns || !is_still_down
             }
             Condition::Paused(_) => true,
             _ => false,

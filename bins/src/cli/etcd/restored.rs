@@ -112,7 +112,7 @@ impl EtcdArgs {
             own_name: self.name().to_owned(),
             named: Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }
                 .listed()?,
-            // Without the list, it could not find the old cluster.
+            // A faulty list must not count as empty: this member would then probe nobody, and begin beside its old cluster.
             listed: self.listed()?,
             has_list_file: self.initial_cluster_file.is_some(),
             heals,

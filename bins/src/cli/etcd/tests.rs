@@ -241,6 +241,8 @@ fn a_default_of_etcd_replaces_no_setting_of_the_file_in_silence() {
     let passes =
         |flags| serve(&format!("--config {} {flags}", file.path().display())).check_etcd_defaults().is_ok();
     assert_eq!(["", "--name a", "--name a --data-dir /e"].map(passes), [true, false, true]);
+    std::fs::write(&file, "members = [{ id = 1, peer = 'h:1', client = 'h:2' }]").unwrap();
+    assert_eq!(["", "--name a --data-dir /e"].map(passes), [true, false]);
 }
 
 #[test]

@@ -111,10 +111,14 @@ impl LifeCycle {
             && !mutant!("all-restore")
     }
 
-    /// A restore takes long. Meanwhile the old volumes may have returned, with writes that the backup lacks.
+    /// A restore takes long. Meanwhile the old volumes may have returned, with writes that the backup lacks. So may a node that
+    /// rejects the handshake.
     fn is_backup_superseded(&self, view: &View) -> bool {
         self.options.founding == Bootstrap::Restore
-            && (self.has_seen_cluster || has_peer_seen_cluster(view) || self.does_another_restore(view))
+            && (self.has_seen_cluster
+                || has_peer_seen_cluster(view)
+                || !view.rejections.is_empty()
+                || self.does_another_restore(view))
     }
 
     /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.

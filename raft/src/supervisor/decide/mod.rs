@@ -383,6 +383,17 @@ mod tests {
     }
 
     #[test]
+    fn a_restored_backup_does_not_begin_alone_beside_a_node_that_rejects_it() {
+        for founding in [Bootstrap::Alone, Bootstrap::AloneIfUnopposed, Bootstrap::Restore] {
+            let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+            let mut view = View::new(LocalState::Backup, list, Vec::new());
+            view.rejections.insert("b".to_owned(), String::new());
+            let mut life_cycle = LifeCycle::new(StartOptions { founding, quiet_rounds: 0, ..options });
+            assert_ne!(life_cycle.step(&view), Step::Form { is_alone: true }, "{founding:?}");
+        }
+    }
+
+    #[test]
     fn a_stray_member_stops_no_larger_cluster_whose_other_member_restarts() {
         let own =
             MemberState { cluster: 7, phase: Phase::Running { has_leader: true }, ..MemberState::default() };
