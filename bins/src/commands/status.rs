@@ -285,6 +285,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, healt
             text.push_str(&format!("node {} is not healthy: it {why}\n", member.0));
         }
     }
+    text.extend(unheard_by_leader(answers));
     for line in zones::remarks(&tolerance, conditions).into_iter().chain([tolerance.to_string()]) {
         text.push_str(&line);
         text.push('\n');
@@ -318,6 +319,15 @@ fn space(space: Space) -> &'static str {
         Space::Low => "low",
         Space::Critical => "critical",
     }
+}
+
+/// A line for each member that answers this command, but not its leader.
+fn unheard_by_leader(answers: &[Answer]) -> Vec<String> {
+    let Some(leader) = leader(answers) else { return Vec::new() };
+    let has_row =
+        |member| answers.iter().any(|it| it.report.as_ref().is_ok_and(|report| report.id == member));
+    let unheard = leader.peers.iter().filter(|peer| !peer.answers && has_row(peer.id));
+    unheard.map(|peer| format!("node {} is not healthy: it does not answer the leader\n", peer.id)).collect()
 }
 
 fn short_of_space(report: &NodeReport) -> Option<String> {

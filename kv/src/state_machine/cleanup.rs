@@ -250,11 +250,14 @@ impl StoreCleanup {
             }
             return Ok(Some(bytes));
         }
+        let sizes = versions.blocks.sizes();
+        self.shared.space().settle_inherited(sizes);
         if progress.copy.is_none() && version >= ClusterVersion::V3 {
             let floor = floor.min(progress.trimmed);
             let floor =
                 if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
             let done = progress.values.step(&versions, floor, (self.step_bytes, room), version)?;
+            self.store_dir.values.remove_given_up()?;
             if let Some(bytes) = done.or_else(|| progress.search_large(&versions, self.step_bytes)) {
                 return Ok(Some(bytes));
             }

@@ -251,7 +251,7 @@ impl KvStateMachine {
         let mut leases = Leases::new(loaded.leases, &loaded.versions.index, self.meta.revision);
         leases.set_paused(!self.meta.follow.takes_writes());
         self.shared.leases().replace(leases);
-        let counts = SpaceCounts::of(&loaded.versions.index, self.meta.revision);
+        let counts = SpaceCounts::of(&loaded.versions.index, self.meta.revision, self.meta.compacted);
         *self.shared.space() = counts;
         self.count_responses();
         let replaced = {

@@ -21,6 +21,7 @@ use std::ops::Bound;
 use raft::internal::SpaceNeeds;
 
 use crate::command::Revision;
+use crate::store::blocks::Sizes;
 use crate::store::index::Index;
 use crate::store::row::{LARGE_VALUE_BYTES, Row, Stamp};
 use crate::store::{BATCH_COPIES, store_bytes};
@@ -34,6 +35,9 @@ const LEASE_BYTES: u64 = 9;
 const SEPARATED_BYTES: u64 = 20;
 /// What a snapshot writes for each value file that it links: two lines of its manifest, and the heads of a frame, a block and a table.
 const LINK_BYTES: u64 = 112;
+
+/// A member that is low on space rewrites a store or a file if this part of it is dead. Less is never worth that.
+const LOW_SPACE_DIVISOR: u64 = 32;
 
 /// The rows of a session are part of a checkpoint's batch.
 const RESPONSE_CHECKPOINT_COPIES: u64 = BATCH_COPIES;
@@ -80,6 +84,8 @@ pub(super) struct SpaceCounts {
     pub(super) tombstone_bytes: u64,
     /// The tombstones that no copy of the store has seen yet. A compaction keeps those of its own revision, so the next copy may need them.
     pub(super) deleted_bytes: u64,
+    /// The part of them that was compacted already when the store was opened or loaded. Whether a copy has seen those is not stored.
+    inherited_bytes: u64,
     /// The revision of the newest tombstone.
     last_deletion: Revision,
     /// The disk space for the versions that no checkpoint has begun to write.
@@ -97,10 +103,14 @@ pub(super) struct SpaceCounts {
 
 impl SpaceCounts {
     /// Counts the keys of a store that was just opened or loaded.
-    pub(super) fn of(index: &Index, revision: Revision) -> Self {
+    pub(super) fn of(index: &Index, revision: Revision, compacted: Revision) -> Self {
         let mut counts = Self::default();
-        index
-            .scan(Bound::Included(&[]), None, revision, usize::MAX, |key, stamp| counts.add_key(key, &stamp));
+        index.scan(Bound::Included(&[]), None, revision, usize::MAX, |key, stamp| {
+            counts.add_key(key, &stamp);
+            if stamp.is_deletion() && stamp.revision <= compacted {
+                counts.inherited_bytes += tombstone_bytes(key);
+            }
+        });
         counts
     }
 
@@ -156,6 +166,17 @@ impl SpaceCounts {
     pub(super) const fn trimmed(&mut self, floor: Revision) {
         if self.last_deletion < floor {
             self.deleted_bytes = 0;
+            self.inherited_bytes = 0;
+        }
+    }
+
+    /// The sizes of a trimmed store show whether its inherited tombstones still await a copy. If their reserve came back with each start, a
+    /// rolling restart could stop writes.
+    pub(super) fn settle_inherited(&mut self, Sizes { live_bytes, dead_bytes }: Sizes) {
+        let inherited_bytes = std::mem::take(&mut self.inherited_bytes);
+        let may_be_copied = dead_bytes * LOW_SPACE_DIVISOR >= live_bytes + dead_bytes;
+        if !may_be_copied && !raft::mutant!("restart-grows-reserve") {
+            self.deleted_bytes = self.deleted_bytes.saturating_sub(inherited_bytes);
         }
     }
 
@@ -199,7 +220,7 @@ impl CleanupBudget {
             None
         } else if self.is_low && !raft::mutant!("eighth-too-little") {
             // The manual asks to delete an eighth. Less than that is then dead, because the tombstones are new rows.
-            Some(32)
+            Some(LOW_SPACE_DIVISOR)
         } else if 2 * dead_bytes > self.unreserved_bytes {
             Some(8)
         } else {

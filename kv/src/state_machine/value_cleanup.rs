@@ -88,6 +88,8 @@ pub(super) struct ValueCleanup {
     floor: Revision,
     marking: Option<(KeyPass, Marks)>,
     rewrite: Option<Rewrite>,
+    /// Whether the log has said that no damaged file can be rewritten for lack of space.
+    has_reported_wait: bool,
 }
 
 impl ValueCleanup {
@@ -111,6 +113,7 @@ impl ValueCleanup {
                 done => done,
             };
         }
+        self.report_wait(&files, room);
         if self.marking.is_none() && self.floor < floor {
             // The values are presumed dead until the pass finds them. Later files have none below the floor.
             let marks: Marks =
@@ -132,6 +135,18 @@ impl ValueCleanup {
             self.marks = marks;
         }
         Ok(Some(step_bytes as u64))
+    }
+
+    fn report_wait(&mut self, files: &FileList, room: CleanupBudget) {
+        let smallest = files.iter().filter(|file| file.is_damaged()).map(|file| file.table.bytes()).min();
+        let missing_bytes = smallest.unwrap_or(0).saturating_sub(room.spare_bytes);
+        if missing_bytes > 0 && !self.has_reported_wait {
+            tracing::warn!(
+                missing_bytes,
+                "the repair of a value file waits for disk space; delete keys and compact, or enlarge the disk"
+            );
+        }
+        self.has_reported_wait = missing_bytes > 0;
     }
 
     /// Chooses the next files to drop or to rewrite, unless a pass is running.

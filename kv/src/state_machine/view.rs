@@ -102,7 +102,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(published: Published, versions: Versions, leases: Leases) -> Arc<Self> {
-        let space = Mutex::new(SpaceCounts::of(&versions.index, published.revision));
+        let space = Mutex::new(SpaceCounts::of(&versions.index, published.revision, published.compacted));
         let view = Mutex::new(View { published, versions, pins: BTreeMap::new() });
         Arc::new(Self {
             view,

@@ -240,6 +240,27 @@ fn compacted_tombstones_need_no_reserve_even_without_a_copy() {
 }
 
 #[test]
+fn a_restart_does_not_change_the_reserve_for_tombstones() {
+    // With little space, the store is copied before the restart.
+    for spare_bytes in [20_000, 1 << 30] {
+        let mut member = Member::with_values_of(100);
+        let clean = |machine: &mut KvStateMachine| {
+            let cleanup = machine.cleanup().unwrap();
+            while cleanup.step(spare_bytes).unwrap().is_some() {}
+        };
+        member.delete_and_compact("");
+        clean(&mut member.machine);
+        member.checkpoint();
+        let Member { machine, reader, options, _dir } = member;
+        let before = reader.shared.space().deleted_bytes;
+        drop((machine, reader));
+        let (mut machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+        clean(&mut machine);
+        assert_eq!(reader.shared.space().deleted_bytes, before);
+    }
+}
+
+#[test]
 fn a_start_finishes_a_discard() {
     let Member { machine, reader, options, _dir } = Member::with_values_of(2_000);
     let value_files = || std::fs::read_dir(options.dir.join("values")).unwrap().count();

@@ -370,11 +370,13 @@ impl<S: StateMachine> Storage<S> {
 
     /// This member stays short of space, and a discard would not help.
     fn advise_on_space(&self) {
-        let advice = if self.space.fits(self.space.cleanup_bytes()) {
+        let advice = if self.is_snapshot_refused() {
+            "make room for the snapshot that it has had to refuse"
+        } else if self.space.fits(self.space.cleanup_bytes()) {
             "delete keys and compact, or enlarge its disk"
         } else {
             "enlarge its disk, or remove the files of other programs. Deleting keys first takes space, and its cleanup reserve is \
-             not whole, as after release 0.3.0 has filled a disk"
+             not whole. Deletes still work while a majority has the space"
         };
         tracing::warn!(
             missing_bytes = self.missing_bytes(),
