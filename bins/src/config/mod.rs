@@ -261,6 +261,21 @@ pub(crate) struct NodeConfig {
     pub(crate) log_level: String,
 }
 
+/// Flags replace only the files that they name, so that a renewed certificate drops no restriction. As in etcd, a given certificate
+/// comes before an automatic one.
+fn merge_tls(from_flags: Option<TlsFiles>, from_file: Option<TlsFiles>) -> Option<TlsFiles> {
+    match (from_flags, from_file) {
+        (Some(flags), Some(file)) if flags.self_signed_years.is_none() => Some(TlsFiles {
+            cert: flags.cert,
+            key: flags.key,
+            ca: flags.ca.or(file.ca),
+            ignore_names: flags.ignore_names,
+            ..file
+        }),
+        (flags, file) => file.or(flags),
+    }
+}
+
 /// Which of the settings for which etcd has defaults a configuration file has.
 pub(crate) struct SetInFile {
     pub(crate) data_dir: bool,
@@ -337,8 +352,8 @@ impl NodeConfig {
             backups: backups.map_err(ConfigError::Value)?,
             store: file.store,
             tls: Tls {
-                clients: flags.tls.clients.or(file.tls.clients),
-                peers: flags.tls.peers.or(file.tls.peers),
+                clients: merge_tls(flags.tls.clients, file.tls.clients),
+                peers: merge_tls(flags.tls.peers, file.tls.peers),
             },
             log_format: flags.log_format.or(file.log_format).unwrap_or_default(),
             log_level: flags.log_level.unwrap_or_else(|| "info".to_owned()),

@@ -246,6 +246,22 @@ fn a_default_of_etcd_replaces_no_setting_of_the_file_in_silence() {
 }
 
 #[test]
+fn a_certificate_in_a_flag_drops_no_restriction_of_the_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "[tls.clients]\ncert = '/c'\nkey = '/k'\nca = '/a'\nallowed_names = ['n']")
+        .unwrap();
+    let urls = "--listen-client-urls https://h:1 --advertise-client-urls https://h:1";
+    for (flags, cert) in [("--cert-file /new --key-file /k", "/new"), ("--auto-tls", "/c")] {
+        let tls = config(&format!("--config {} {urls} {flags}", file.path().display()))
+            .unwrap()
+            .tls
+            .clients
+            .unwrap();
+        assert_eq!((tls.cert, tls.ca, tls.allowed_names.len()), (Some(cert.into()), Some("/a".into()), 1));
+    }
+}
+
+#[test]
 fn flags_may_begin_with_one_dash() {
     let cli = Cli::command();
     let command = cli.find_subcommand("serve").unwrap();
