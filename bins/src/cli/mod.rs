@@ -387,7 +387,7 @@ pub(crate) struct ServeArgs {
 
 impl ServeArgs {
     /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`PlacementArgs`], [`StartArgs`] and [`FollowArgs`], which etcd does not
+    /// `--config`, `--join`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`PlacementArgs`], [`StartArgs`] and [`FollowArgs`], which etcd does not
     /// have, remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
@@ -410,6 +410,7 @@ impl ServeArgs {
         args.self_healing = self.self_healing.or(args.self_healing);
         let args = Self {
             config: self.config,
+            join: self.join,
             stop_with_stdin: self.stop_with_stdin,
             placement: self.placement.or(args.placement.clone()),
             backups: self.backups,

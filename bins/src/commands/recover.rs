@@ -160,7 +160,8 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
         let applied = recovery.apply(u64::from_le_bytes(seed), &mut progress);
         cluster = Some(ClusterId(applied.map_err(|error| failed_to_apply(error, &plan))?));
     }
-    let (member, dir) = (plan.chosen.0, chosen_dir(&plan).display());
+    let member = plan.chosen.0;
+    let dir = place_to_start(chosen_dir(&plan));
     match cluster {
         _ if as_json => print_json(&json(&plan, cluster))?,
         None if plan.has_loss() => print(b"Nothing was changed. To carry this out, add --apply and --accept-loss.")?,
@@ -201,7 +202,12 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
         Objection::Majority { .. } | Objection::Led { .. } => {
             "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
         }
-        Objection::Unidentified { .. } => "this command has no certificate, so stop all members first",
+        Objection::Unidentified { address, .. } => {
+            return Err(Failure::NotDone(format!(
+                "a node at {address} cannot be asked, because this command has no certificate, and may belong to a majority. Nothing was \
+                 changed; stop all members first"
+            )));
+        }
         _ => {
             "`raftkv conflict` compares this directory with the other side, and says how to go on with either"
         }
@@ -232,6 +238,14 @@ pub(crate) fn expect_no_link(dir: &Path) -> Result<(), Failure> {
 fn is_quarantine(dir: &Path) -> bool {
     let dir = dir.canonicalize().unwrap_or_default();
     dir.file_name().is_some_and(|name| datadir::is_quarantine(&name.to_string_lossy()))
+}
+
+/// The manual allows deleting a folder `removed-ID`, so no member should run in one.
+fn place_to_start(dir: &Path) -> String {
+    if is_quarantine(dir) {
+        return format!("an empty data directory, into which you move the content of {},", dir.display());
+    }
+    dir.display().to_string()
 }
 
 /// Whether the survivors have every acknowledged write. A cluster has gone on after it quarantined a folder, so such a one proves nothing.
@@ -345,13 +359,6 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     }
     let (member, revision) = (plan.chosen.0, plan.new_revision());
     lines.push(("afterwards", format!("member {member} alone is a new cluster at revision {revision}; old members stop when they reach it")));
-    if is_quarantine(chosen_dir(plan)) {
-        let text = format!(
-            "move the content of {} into an empty data directory, and start the member there",
-            chosen_dir(plan).display()
-        );
-        lines.push(("afterwards", text));
-    }
     lines
 }
 

@@ -31,7 +31,7 @@ pub enum RecoveryRequest {
 pub(crate) enum RecoveryMarker {
     /// The member has started with it, whether it has recovered or not.
     Seen(RecoveryRequest),
-    /// So many forced starts in a row were refused, and have ended.
+    /// So many forced starts in a row were refused, and have ended. So does a restore that leaves a working cluster out.
     Refused { times: usize },
 }
 

@@ -177,7 +177,7 @@ pub enum PrepareError {
         /// Where a member answers.
         address: String,
     },
-    /// It is told to bootstrap a cluster without a listed node, which rejects its handshake.
+    /// It is about to begin a cluster without a listed node, which rejects its handshake.
     #[error("{0}; correct this member's TLS settings for peers, or stop that node first")]
     Unidentified(Objection),
     /// Its list was half-written, and it would bootstrap a cluster of itself alone.
@@ -275,6 +275,9 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
         }
         Objection::Unidentified { .. } => {
             "correct this member's TLS settings for peers, or stop that node first".to_owned()
+        }
+        Objection::Called => {
+            "remove the flag, or correct the list. If the majority is really lost, `raftkv recover` ignores calls".to_owned()
         }
         Objection::Recovered { .. } if is_shared => "remove the flag".to_owned(),
         Objection::Recovered { .. } | Objection::MoreUpToDate { .. } => format!(

@@ -187,6 +187,9 @@ impl Supervisor {
                 crate::sometimes!("healing/conflict");
                 return Err(HealingError::Conflict { path, hold: self.store_halt_marker(conflict).await? });
             }
+            Step::Refuse { objection, .. } => {
+                return Err(at(&path)(io::Error::other(PrepareError::Unidentified(objection.clone()))).into());
+            }
             Step::Stay | Step::Serve => match self.halt_marker().await? {
                 Some(hold) if *step == Step::Stay => return Err(HealingError::Conflict { path, hold }),
                 Some(_) => {

@@ -12,7 +12,7 @@ use crate::clock::{self, Clock};
 use crate::core::{Configuration, LogId, NodeId};
 use crate::datadir::HaltMarker;
 use crate::disk::Disk;
-use crate::formation::Prober;
+use crate::formation::{ProbeResponder, Prober};
 use crate::identity::{self, Identity};
 
 /// A recovery that has yet to ask. It asks by address, because ids may have changed.
@@ -75,6 +75,16 @@ impl Preflight {
 
     /// Asks until the life cycle decides. Returns the objection, and whether another member was told to recover too.
     pub async fn run(self, clock: &dyn Clock, prober: &Prober) -> Option<(Objection, bool)> {
+        self.run_listening(clock, prober, None).await
+    }
+
+    /// The same, and also counts the calls that the member's `responder` gets.
+    pub(super) async fn run_listening(
+        self,
+        clock: &dyn Clock,
+        prober: &Prober,
+        responder: Option<&ProbeResponder>,
+    ) -> Option<(Objection, bool)> {
         let Self { claim, list, options } = self;
         let mut life_cycle = LifeCycle::new(options);
         let addresses: Vec<String> = list.values().cloned().collect();
@@ -82,6 +92,7 @@ impl Preflight {
             let round = prober.probe_all(&addresses).await;
             let mut view = View::new(LocalState::Recovering(claim.clone()), list.clone(), round.peers());
             view.rejections = round.rejections;
+            view.is_called = responder.is_some_and(ProbeResponder::is_called);
             match life_cycle.step(&view) {
                 Step::Recover => return None,
                 Step::Refuse { objection, is_shared } => return Some((objection, is_shared)),

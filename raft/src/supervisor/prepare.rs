@@ -67,7 +67,7 @@ pub(super) async fn prepare<P: Program>(
         if has_quarantine && !disk.is_member() {
             tracing::info!(
                 "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
-                 members, and move these folders elsewhere. To keep their data, give all of these folders to a recovery, and make \
+                 members, and move these folders elsewhere, under their names. To keep their data, give all of these folders to a recovery, and make \
                  the one that it chooses the data directory of its member",
                 options.data_dir.display()
             );
@@ -81,7 +81,10 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
-        manual_join::settle(&supervisor, disk, intent.list_file, options, environment).await?;
+        // A restore or a flag can also leave one founder. That is no half-written file.
+        let is_told_to_be_alone = disk.has_backup && (!others.is_empty() || intent.recover.is_some());
+        let list_file = if is_told_to_be_alone { None } else { intent.list_file };
+        manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
     }
     Ok(supervisor)
 }
@@ -171,9 +174,11 @@ async fn check_founders(
         None => LoneVerdict::NotOrdered,
     };
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
-    if let Some(peer) =
-        left_out.peers().into_iter().find(|peer| intent.left_out.forbids_bootstrap(peer, is_forced_alone))
-    {
+    let forbids = |peer: &decide::ProbedPeer| {
+        intent.left_out.forbids_bootstrap(peer, is_forced_alone, found.was_refused())
+    };
+    if let Some(peer) = left_out.peers().into_iter().find(forbids) {
+        recoverer.record_refusal(found).await?;
         return Err(PrepareError::ClusterExists { address: peer.address });
     }
     if let Some((address, error)) = left_out.rejections.into_iter().next() {

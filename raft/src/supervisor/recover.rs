@@ -72,6 +72,10 @@ impl Inspection {
         decide::is_forced_to_bootstrap(request, self.has_quarantine && !self.state.has_backup, self.marker)
     }
 
+    pub(super) const fn was_refused(&self) -> bool {
+        matches!(self.marker, Some(RecoveryMarker::Refused { .. }))
+    }
+
     pub(super) fn would_attempt(&self, request: RecoveryRequest) -> bool {
         decide::judge_request(request, self.cluster(), self.marker) == Verdict::Attempt
     }
@@ -210,8 +214,11 @@ impl Recoverer {
             tracing::info!(
                 "asking the other members before a recovery; silent addresses can take half a minute"
             );
-            objection =
-                preflight.also_at(&self.others).also_at(&opponents).run(&*self.clock, &self.prober).await;
+            objection = preflight
+                .also_at(&self.others)
+                .also_at(&opponents)
+                .run_listening(&*self.clock, &self.prober, Some(responder))
+                .await;
         }
 
         let path = self.dir.location().to_owned();
@@ -303,6 +310,11 @@ impl Recoverer {
         let is_alone = preflight::may_begin_alone(&self.others, &context, &*self.clock, &self.prober).await;
         responder.close(&*self.clock).await;
         Ok(is_alone)
+    }
+
+    /// Records that a restored member was refused beside a cluster. The first start that passes removes the marker.
+    pub(super) async fn record_refusal(&self, found: &Inspection) -> Result<(), PrepareError> {
+        self.change_marker(found.marker, Some(RecoveryMarker::Refused { times: 1 })).await
     }
 
     pub(super) async fn probe(&self, addresses: &[String]) -> ProbeRound {

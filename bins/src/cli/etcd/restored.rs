@@ -127,7 +127,10 @@ impl EtcdArgs {
                     self.initial_advertise_peer_urls = listed.or(restore.named.values().next()).cloned();
                 }
                 self.initial_cluster = None;
-                self.initial_cluster_file = None;
+                // A file of one name stays, because the supervisor must see whether it was half-written.
+                if restore.listed.len() > 1 {
+                    self.initial_cluster_file = None;
+                }
             }
             Founders::Named { replace_list } => {
                 self.name = Some(members.name);

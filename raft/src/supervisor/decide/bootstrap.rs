@@ -38,7 +38,6 @@ impl LifeCycle {
     /// Joining would drop the backup, so that is left to the operator, unless the cluster has that backup.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
         self.is_opposed |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
-        self.is_opposed |= !view.rejections.is_empty();
         self.remember_clusters(view);
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;
@@ -124,6 +123,8 @@ impl LifeCycle {
     /// Members that are all told to begin alone would be as many clusters. Once they have met, they bootstrap together.
     fn bootstraps_alone(&self, view: &View) -> bool {
         match self.options.founding {
+            // That node may have the old cluster. This ends when it answers or stops.
+            _ if !view.rejections.is_empty() => false,
             Bootstrap::Alone => !self.is_opposed || mutant!("restored-all-alone"),
             Bootstrap::AloneIfUnopposed => {
                 !self.is_opposed && !self.has_seen_cluster && !has_peer_seen_cluster(view)

@@ -244,18 +244,18 @@ pub(crate) enum ManualStart {
     AsConfigured,
 }
 
-/// `joins`: the operator says that the cluster exists.
+/// `joins`: the operator says that the cluster exists. `has_lone_file`: only a file of one name says that it is alone.
 pub(crate) fn manual_start(
     disk: DiskState,
     joins: bool,
     has_others: bool,
-    has_list_file: bool,
+    has_lone_file: bool,
 ) -> ManualStart {
     match disk.stage {
         Stage::Admitted { .. } | Stage::HasRun => ManualStart::AsConfigured,
         _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
         Stage::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
-        Stage::Blank if has_list_file && !disk.has_backup && !mutant!("manual-believes-list") => {
+        Stage::Blank if has_lone_file && !mutant!("manual-believes-list") => {
             ManualStart::BootstrapAfterSilence
         }
         Stage::Blank | Stage::Announced => ManualStart::AsConfigured,

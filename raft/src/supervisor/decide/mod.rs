@@ -100,7 +100,7 @@ pub struct LifeCycle {
     has_seen_cluster: bool,
     /// Before a recovery: whether another member was about to recover too, in any round.
     has_met_claimant: bool,
-    /// With a backup: whether another member had a leader, was about to begin a cluster alone, or rejected the probe, in any round.
+    /// With a backup: whether another member had a leader or was about to begin a cluster alone, in any round.
     is_opposed: bool,
     /// The other members that have answered a recovery in any round. One that gives way is silent until it has started.
     met_members: BTreeSet<NodeId>,
@@ -360,8 +360,14 @@ mod tests {
             step(&[(5, false), (6, false)]),
             Step::Refuse { objection: Objection::Majority { .. }, .. }
         ));
-        assert!(matches!(step(&[(5, true)]), Step::Refuse { objection: Objection::Led { .. }, .. }));
-        assert_eq!(step(&[(4, false), (5, false)]), Step::Recover, "a learner does not count");
+        assert!(matches!(step(&[(4, true)]), Step::Refuse { objection: Objection::Led { .. }, .. }));
+        assert_eq!(step(&[(4, false)]), Step::Recover, "a learner does not count");
+        assert_ne!(step(&[(5, false)]), Step::Recover, "a successor is a majority with the survivor");
+        let called =
+            View { is_called: true, ..View::new(LocalState::Recovering(claim), List::new(), Vec::new()) };
+        let mut life_cycle =
+            LifeCycle::new(StartOptions { quiet_rounds: 0, ..StartOptions::new(String::new()) });
+        assert!(matches!(life_cycle.step(&called), Step::Refuse { objection: Objection::Called, .. }));
     }
 
     #[test]
@@ -390,6 +396,25 @@ mod tests {
             view.rejections.insert("b".to_owned(), String::new());
             let mut life_cycle = LifeCycle::new(StartOptions { founding, quiet_rounds: 0, ..options });
             assert_ne!(life_cycle.step(&view), Step::Form { is_alone: true }, "{founding:?}");
+            view.rejections.clear();
+            assert_eq!(life_cycle.step(&view), Step::Form { is_alone: true }, "{founding:?}");
+        }
+    }
+
+    #[test]
+    fn a_recovered_member_does_not_first_start_beside_a_node_that_rejects_it() {
+        for has_run in [false, true] {
+            let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+            let own = MemberState {
+                cluster: successor(7, 1),
+                parent: Some(7),
+                has_founded_alone: true,
+                has_run,
+                ..MemberState::default()
+            };
+            let mut view = View::new(LocalState::Member(own), list, Vec::new());
+            view.rejections.insert("b".to_owned(), String::new());
+            assert_eq!(LifeCycle::new(options).step(&view) == Step::Serve, has_run);
         }
     }
 

@@ -82,8 +82,15 @@ impl LeftOut {
     /// A restored cluster does not begin beside one that works. A member without a leader may yet regain its majority, but counts only
     /// if the list is current: etcd's runbooks restore while such members still run. A forced start that has passed its own
     /// pre-flight check goes on.
-    pub(crate) const fn forbids_bootstrap(&self, peer: &ProbedPeer, is_forced_alone: bool) -> bool {
-        !is_forced_alone && (peer.has_leader || (self.is_current && peer.cluster.is_some()))
+    ///
+    /// It also counts if the last start `was_refused`. Otherwise systemd would repeat that start until it meets an election.
+    pub(crate) const fn forbids_bootstrap(
+        &self,
+        peer: &ProbedPeer,
+        is_forced_alone: bool,
+        was_refused: bool,
+    ) -> bool {
+        !is_forced_alone && (peer.has_leader || ((self.is_current || was_refused) && peer.cluster.is_some()))
     }
 }
 
@@ -92,15 +99,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_left_out_member_without_a_leader_forbids_a_restore_only_by_a_current_list() {
+    fn a_left_out_member_without_a_leader_forbids_a_restore_by_a_current_list_or_after_a_refusal() {
         let empty = ProbedPeer::new(String::new(), super::super::NO_ID, None);
         let member = ProbedPeer { cluster: Some(7), ..empty.clone() };
         let led = ProbedPeer { has_leader: true, ..member.clone() };
         for is_current in [false, true] {
             let left_out = LeftOut { addresses: Vec::new(), is_current };
-            let forbids = [&empty, &member, &led].map(|peer| left_out.forbids_bootstrap(peer, false));
+            let forbids = [&empty, &member, &led].map(|peer| left_out.forbids_bootstrap(peer, false, false));
             assert_eq!(forbids, [false, is_current, true]);
-            assert!(!left_out.forbids_bootstrap(&member, true));
+            assert!(!left_out.forbids_bootstrap(&member, true, false));
+            assert!(left_out.forbids_bootstrap(&member, false, true));
         }
     }
 }

@@ -57,6 +57,9 @@ impl LifeCycle {
         if let Some(objection) = self.unidentified_node() {
             return self.refuse_or_linger(objection);
         }
+        if self.is_called_from_elsewhere(view) {
+            return self.refuse_or_linger(Objection::Called);
+        }
         if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
     }
 
@@ -69,7 +72,12 @@ impl LifeCycle {
         // An old volume does not know the ids of today's voters. So unknown members count too.
         let may_vote = self.met_members.difference(&own.learners).count();
         let voters = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0);
-        let is_outnumbered = may_vote > voters / 2 && !mutant!("recover-counts-ids");
+        // An id above all known voters may be the successor of one, and then completes a majority with the survivors.
+        let newest_voter = own.voters.iter().flatten().max();
+        let is_voter_or_newer =
+            |id: &&NodeId| Some(*id) > newest_voter || own.voters.iter().any(|set| set.contains(id));
+        let with_survivors = living.difference(&own.learners).filter(is_voter_or_newer).count();
+        let is_outnumbered = may_vote.max(with_survivors) > voters / 2 && !mutant!("recover-counts-ids");
         let is_needless =
             !self.met_members.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
         is_needless.then_some(Objection::Majority { members: living })
@@ -97,6 +105,13 @@ impl LifeCycle {
     fn unidentified_node(&self) -> Option<Objection> {
         let (address, error) = self.rejections.first_key_value()?;
         self.is_quiet().then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
+    }
+
+    /// The others may have moved to new addresses while this member was down. Then only their calls show that they work.
+    fn is_called_from_elsewhere(&self, view: &View) -> bool {
+        let may_know_caller =
+            !self.met_members.is_empty() || view.sights.iter().any(|peer| peer.cluster.is_some());
+        view.is_called && !may_know_caller && self.is_quiet()
     }
 
     /// A forced claimant that is refused exits, unless it has met another one. If all members are forced at once, none must exit, because

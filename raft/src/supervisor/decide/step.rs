@@ -42,7 +42,7 @@ pub enum Step {
     Exit,
     /// It becomes the only member of a new cluster.
     Recover,
-    /// It does not recover.
+    /// It does not recover, or does not begin the cluster that it has recovered.
     Refuse {
         /// Why not.
         objection: Objection,
@@ -140,6 +140,8 @@ pub enum Objection {
         /// Why the handshake has failed.
         error: String,
     },
+    /// A member has tried to reach this one, but none answers at the known addresses.
+    Called,
 }
 
 impl fmt::Display for Objection {
@@ -157,6 +159,9 @@ impl fmt::Display for Objection {
                     ids.join(", ")
                 )
             }
+            Self::Called => f.write_str(
+                "a member calls from an address that this one does not know, and may belong to a majority",
+            ),
             Self::Unidentified { address, error } => {
                 write!(f, "a node at {address} cannot be asked, and may belong to a majority ({error})")
             }

@@ -6,7 +6,8 @@
 use super::StartOptions;
 use super::view::Halt;
 use super::{
-    Cause, Conflict, LifeCycle, LocalState, MemberState, Phase, ProbedPeer, Step, View, split_brain,
+    Cause, Conflict, LifeCycle, LocalState, MemberState, Objection, Phase, ProbedPeer, Step, View,
+    split_brain,
 };
 use crate::mutant;
 
@@ -83,6 +84,9 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
     }
     match split_brain::before_start(own, view, options) {
         Some(conflict) if !mutant!("start-asks-nobody") => Step::Stop(conflict),
+        _ if let Some(objection) = unchecked_recovery(own, view) => {
+            Step::Refuse { objection, is_shared: false }
+        }
         _ if is_listed
             && view.sights.iter().any(is_removal_unproven)
             && !mutant!("doubted-removal-serves") =>
@@ -91,6 +95,13 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
         }
         _ => Step::Serve,
     }
+}
+
+/// The old majority may have returned between a recovery and its first start. With a wrong certificate, this member would not see that.
+fn unchecked_recovery(own: &MemberState, view: &View) -> Option<Objection> {
+    let (address, error) = view.rejections.first_key_value()?;
+    let is_first_start = own.parent.is_some() && own.has_founded_alone && !own.has_run;
+    is_first_start.then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
 }
 
 /// Only a committed configuration removes a member. Silence proves nothing: the others may be gone, with their copies of its writes.

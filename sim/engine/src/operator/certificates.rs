@@ -18,6 +18,7 @@ impl Net for WrongCertificate {
     }
 
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        self.0.listen(address)
+        // No call of the others gets through either.
+        self.0.listen(&format!("{address}-unreachable"))
     }
 }
