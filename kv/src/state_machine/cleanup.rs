@@ -257,7 +257,6 @@ impl StoreCleanup {
             let floor =
                 if raft::mutant!("value-unpinned") { self.shared.lock().published.compacted } else { floor };
             let done = progress.values.step(&versions, floor, (self.step_bytes, room), version)?;
-            self.store_dir.values.remove_given_up()?;
             if let Some(bytes) = done.or_else(|| progress.search_large(&versions, self.step_bytes)) {
                 return Ok(Some(bytes));
             }

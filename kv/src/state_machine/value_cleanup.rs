@@ -7,7 +7,7 @@
 //! One atomic batch replaces the tables of the old files by that of the new one, which is durable by then.
 //!
 //! The snapshot keeps the old files until the next one, and there is none while a file is damaged. So damaged files have the first claim
-//! on free space. If that is tight, each is rewritten alone, and its damaged original is freed in the snapshot too.
+//! on free space. If they do not all fit, each is rewritten alone, and its damaged original is freed in the snapshot too.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -184,16 +184,12 @@ impl ValueCleanup {
             file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
         };
         let damaged = || files.iter().filter(|file| file.is_damaged());
-        let damaged_bytes: u64 = damaged().map(|file| live(file)).sum();
-        // More damage may be found later, file by file. Its repair must still fit, and so must a delete.
-        let is_tight = room.is_low || damaged_bytes + files.largest_bytes() > room.spare_bytes;
-        if is_tight
-            && let Some(file) = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)
-        {
+        let Some(spare_bytes) = room.spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
+            let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;
+
             let frees_links = !raft::mutant!("damaged-link-kept");
             return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
-        }
-        let spare_bytes = room.spare_bytes.checked_sub(damaged_bytes)?;
+        };
         // The old files are freed only by the next snapshot, which needs space for the rows.
         let row_bytes = blocks.sizes().live_bytes;
         let intact_bytes_max = if room.is_low {

@@ -142,8 +142,7 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
 
 #[test]
 fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_otherwise() {
-    // Room for one more repair must be left.
-    for (spare_files, expected_sizes) in [(1, [0, 0]), (2, [0, 7]), (3, [7, 7])] {
+    for (spare_files, is_freed) in [(1, true), (2, false)] {
         let mut member = Member::new(0, None);
         let other = Operation::Put(Put::new("other", VALUE));
         member.machine.apply(&[entry(4, CommandBody::of(other))]).unwrap();
@@ -160,7 +159,7 @@ fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_ot
         while cleanup.step(spare_files * bytes).unwrap().is_some() {}
         assert_eq!(member.reader.value_stats().damaged_files, 0);
         let sizes: Vec<u64> = links.iter().map(|link| link.metadata().unwrap().len()).collect();
-        assert_eq!(sizes, expected_sizes);
+        assert_eq!(sizes, [if is_freed { 0 } else { 7 }, 7]);
         let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
         assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 2]);
     }

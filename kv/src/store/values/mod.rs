@@ -364,15 +364,6 @@ impl ValueDir {
         self.lock().given_up.insert(number);
     }
 
-    /// Frees a file that was [given up](Self::give_up) without delay, if no read uses it. A restart would forget to.
-    pub(crate) fn remove_given_up(&self) -> Result<(), StoreError> {
-        let is_due = !self.lock().given_up.is_empty();
-        if is_due {
-            self.remove_unused()?;
-        }
-        Ok(())
-    }
-
     /// Removes one file that nothing refers to. Returns whether there was one.
     pub(crate) fn remove_unused(&self) -> Result<bool, StoreError> {
         let unused = {
