@@ -65,6 +65,8 @@ impl Raft {
 
     /// The suitable voter that has the highest priority, then disk space, and then most of the log, among those that answered lately and whose state
     /// machine is not far behind. In a joint configuration, a voter of the new half.
+    ///
+    /// A new leader takes every disk for ample until it has a report. So a voter that has reported its space comes before one that has not.
     pub(super) fn best_successor(
         &self,
         leader: &Leader,
@@ -78,7 +80,9 @@ impl Raft {
         });
         let rank = |(id, progress): &(NodeId, &Progress)| {
             let has_space = progress.space == Space::Ample;
-            (self.priority_if_fit(*id, progress), has_space, progress.matched, std::cmp::Reverse(*id))
+            let has_reported = progress.acked_round > 0 && !crate::mutant!("successor-unreported");
+            let priority = self.priority_if_fit(*id, progress);
+            (priority, has_space, has_reported, progress.matched, std::cmp::Reverse(*id))
         };
         able.max_by_key(rank).map(|(id, _)| id)
     }
