@@ -20,7 +20,7 @@ use super::{App, DurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::constants::{draw, draw_ms, draw_size};
 use crate::context::RunContext;
 use crate::harsh::HarshWorkload;
-use crate::harsh::deletes::Variant;
+use crate::harsh::deletes::{Variant, compacts_through_etcd_api};
 use crate::harsh::stranded;
 use crate::scenario;
 use crate::workload::view::{FinishRequest, KvView, previous_release};
@@ -53,8 +53,10 @@ impl App for KvApp {
             Some(Variant::LastCopy) => options.scrub_bytes_per_second = 0,
             Some(Variant::OldValues) | None => {}
         }
-        let has_etcd_api =
-            context.has_etcd_api || variant == Some(Variant::OldValues) || stranded::is_checked(&context);
+        let has_etcd_api = context.has_etcd_api
+            || variant == Some(Variant::OldValues)
+            || stranded::is_checked(&context)
+            || compacts_through_etcd_api(&context);
         server.front_end = has_etcd_api.then(|| grpc::front_end(&context, node, &environment));
         server.auto_compaction = etcd_api::auto_compaction(&context);
         let setup = NodeSetup { raft: options, kv, server };

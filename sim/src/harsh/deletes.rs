@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::time::Duration;
 
-use etcd::proto::etcdserverpb::DeleteRangeRequest;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
+use etcd::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
@@ -14,7 +14,7 @@ use raft::core::{Index, MachineState, Reason};
 use raft::disk::Disk;
 
 use super::HarshSteps;
-use crate::cluster::{data_dir, low_space_bytes};
+use crate::cluster::{Unsynced, data_dir, low_space_bytes};
 use crate::context::RunContext;
 use crate::random::Random;
 use crate::report::Failure;
@@ -126,6 +126,15 @@ impl Variant {
             _ => return None,
         })
     }
+}
+
+/// Whether a run that fills the disks ends with a compaction on a restarted member. Its members need a front end then.
+pub(crate) fn compacts_through_etcd_api(context: &RunContext) -> bool {
+    let is_drawn = |stream, per_mille| Random::stream(context.seed, stream).chance(per_mille);
+    context.scenario.harsh
+        && is_drawn("deletes on full disks", CHECKED_PER_MILLE)
+        && is_drawn("deletes of absent keys", ABSENT_KEYS_PER_MILLE)
+        && is_drawn("a new session", 500)
 }
 
 enum LeaderDisk {
@@ -324,6 +333,9 @@ impl Filling<'_> {
             }
         }
         self.delete_keys().await?;
+        if compacts_through_etcd_api(&self.steps.context) {
+            self.compact_without_session().await?;
+        }
         self.compact().await?;
         self.insist("a write succeeds after the compaction", Operation::Put(Put::new("after", ""))).await?;
         if self.deleted == PREFIX {
@@ -617,6 +629,28 @@ impl Filling<'_> {
             _ => Ok(()),
         };
         self.repeat("the history is compacted", attempt).await
+    }
+
+    /// A member serves etcd's API in a session of its own. After a restart it has none, and the disks may be too full to open one.
+    async fn compact_without_session(&self) -> Result<(), Failure> {
+        let context = &self.steps.context;
+        let cluster = &self.steps.cluster;
+        let Some(&node) = self.members.iter().find(|node| Some(**node) != cluster.leader()) else {
+            return Ok(());
+        };
+        cluster.crash(node, false, Unsynced::Lost);
+        cluster.start(node);
+        let model = &self.steps.workload.model;
+        let revision = model.now().revision();
+        let attempt = async || {
+            let mut client = KvClient::new(Channel::anonymous(context, 1, node));
+            let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
+            match grpc::within(context, 10 * SECOND, client.compact(request)).await {
+                Err(status) if model.now().compacted() < revision => Err(status.message().to_owned()),
+                _ => Ok(()),
+            }
+        };
+        self.repeat(&format!("the history is compacted through etcd's API on n{node}"), attempt).await
     }
 
     async fn insist(&self, what: &str, operation: Operation) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use raft::core::Reason;
 
 use crate::client::internal::{OpenRequest, Window, result_in_session};
 use crate::client::{ClientError, ClientReason, Done};
-use crate::command::{Caller, CommandBody, Operation, Refusal, Response};
+use crate::command::{Caller, CommandBody, Operation, Refusal, Response, Revision};
 use crate::server::local::{REQUEST_TIMEOUT, timed_out};
 use crate::state_machine::cost::returns_pairs;
 use crate::wire::{Reply, RequestBody};
@@ -60,9 +60,7 @@ impl Forwarder {
             let mut request =
                 Request { body, compressed, open: Some(&open), deadline, until_known, maybe_done: false };
             let reply = match self.run(&mut request).await {
-                Err(ClientError::NotDone(reason))
-                    if is_session_optional && matches!(reason.raft(), Some(Reason::NoSpace { .. })) =>
-                {
+                Err(ClientError::NotDone(reason)) if is_session_optional && is_no_space(&reason) => {
                     Box::pin(self.run_without_session(&mut request)).await?
                 }
                 reply => reply?,
@@ -83,6 +81,25 @@ impl Forwarder {
             (window, open) = self.begin(deadline).await?;
             body = open.again(&refused);
         }
+    }
+
+    /// Like [`operate`](Self::operate), for a compaction. That is the way out of full disks, and they may refuse to open a session.
+    pub(crate) async fn compact(
+        self: &Arc<Self>,
+        caller: Caller,
+        revision: Revision,
+    ) -> Result<Done, ClientError> {
+        let operation = Operation::Compact { revision };
+        match self.operate(caller.clone(), operation.clone(), false).await {
+            Err(ClientError::NotDone(reason))
+                if is_no_space(&reason) && !raft::mutant!("compaction-needs-session") => {}
+            result => return result,
+        }
+        let command = CommandBody::Operate { caller, stamp: None, operation };
+        let Reply::Command(response) = self.call(RequestBody::Propose(command)).await? else {
+            return Err(wrong_answer());
+        };
+        result_in_session(response, "the leader", false)
     }
 
     /// Sends an operation again that was not done for lack of disk space. Perhaps only its response did not fit, and without a
@@ -142,6 +159,10 @@ impl Forwarder {
         });
         opened.await.unwrap_or_else(|_| Err(self.local.error(Reason::Stopped)))
     }
+}
+
+fn is_no_space(reason: &ClientReason) -> bool {
+    matches!(reason.raft(), Some(Reason::NoSpace { .. }))
 }
 
 /// Sends a keep-alive whenever the session was unused for a third of its time to live, and acknowledges large responses.

@@ -278,12 +278,18 @@ impl Api {
         let Service { writes, forwarder, .. } = &*self.service;
         let compacted = if let Operation::Compact { revision } = operation { revision } else { 0 };
         let _in_flight = InFlight::begin(&writes.pending);
-        let done =
-            forwarder.operate(self.caller.clone(), operation, until_known).await.inspect_err(|error| {
-                if !matches!(error.reason(), ClientReason::Refused(_)) {
-                    writes.failed.fetch_add(1, Ordering::Relaxed);
-                }
-            })?;
+        let outcome = match operation {
+            // It is rare, so the other operations need no space for it.
+            Operation::Compact { revision } => {
+                Box::pin(forwarder.compact(self.caller.clone(), revision)).await
+            }
+            operation => forwarder.operate(self.caller.clone(), operation, until_known).await,
+        };
+        let done = outcome.inspect_err(|error| {
+            if !matches!(error.reason(), ClientReason::Refused(_)) {
+                writes.failed.fetch_add(1, Ordering::Relaxed);
+            }
+        })?;
         let auth = if let OperationResult::AuthChanged { revision } = done.result { revision } else { 0 };
         let is_in = |reader: &KvReader| {
             (reader.revision() >= done.revision || raft::mutant!("answer-before-apply"))
