@@ -17,9 +17,10 @@ const COLLECTION_TIME: Duration = Duration::from_secs(1);
 
 /// The reports of the first member whose release collects them. Name the leader first, because it reaches the most members.
 ///
-/// Returns `None` if no member does.
+/// Returns `None` if no member's release does, and no reports if the collection has failed.
 pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option<Reports> {
     let timeout = global.timeout.saturating_add(COLLECTION_TIME);
+    let mut unavailable = 0;
     for endpoint in endpoints {
         let mut client = HealthReportsClient::new(channel(global, endpoint, timeout).ok()?);
         match client.collect(CollectHealthRequest {}).await.map_err(|error| error.code()) {
@@ -33,9 +34,11 @@ pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option
             Err(Code::Cancelled | Code::DeadlineExceeded | Code::ResourceExhausted) => {
                 return Some(Reports::new());
             }
-            // It runs a release before 0.4.0, has just stopped, or lacks etcd's API.
+            // It has just stopped.
+            Err(Code::Unavailable) => unavailable += 1,
+            // It runs a release before 0.4.0, or lacks etcd's API.
             Err(_) => {}
         }
     }
-    None
+    (unavailable > 0 && unavailable == endpoints.len()).then(Reports::new)
 }

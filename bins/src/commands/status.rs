@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
-use kv::internal::cluster_health::{ClusterHealth, Tolerance, blank_reports};
+use kv::internal::cluster_health::{ClusterHealth, Tolerance, Writes, blank_reports};
 use kv::internal::health::{Ability, Obstacle};
 use kv::wire::{Member, NodeReport, PeerReport};
-use raft::core::{NodeId, RoleName, Space, majority};
+use raft::core::{NodeId, RoleName, Space};
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
@@ -346,24 +346,12 @@ fn short_of_space(report: &NodeReport) -> Option<String> {
 
 /// What the leader refuses because too few voters have disk space, by their last reports to it.
 fn refused_for_space(leader: &NodeReport) -> Option<String> {
-    let own = (leader.id, leader.space);
-    let answering = leader.peers.iter().filter(|peer| peer.answers).map(|peer| (peer.id, peer.space));
-    let voters = answering.chain([own]).filter(|(id, _)| leader.voters.contains(id));
-    let spaces: Vec<Space> = voters.map(|(_, space)| space).collect();
-    let needed = majority(leader.voters.len());
-    // Without a majority that answers, disk space is not the reason.
-    if spaces.len() < needed {
-        return None;
-    }
-    let count_better_than = |limit: Space| spaces.iter().filter(|space| **space < limit).count();
-    let refused = if count_better_than(Space::Critical) < needed {
-        "all commands but a compaction"
-    } else if count_better_than(Space::Low) < needed {
-        "writes"
-    } else {
-        return None;
+    let refused = match Writes::under(leader)? {
+        Writes::None => "writes and deletes",
+        Writes::Deletes => "writes",
+        Writes::All => return None,
     };
-    let advice = if spaces.len() < leader.voters.len() {
+    let advice = if leader.peers.iter().any(|peer| !peer.answers && leader.voters.contains(&peer.id)) {
         "; those that are down or behind count once they have caught up"
     } else {
         ""
@@ -480,7 +468,7 @@ mod tests {
         };
         assert_eq!(refused([Space::Ample, Space::Critical]), None);
         assert!(refused([Space::Low, Space::Critical]).unwrap().starts_with("writes are refused"));
-        assert!(refused([Space::Critical; 2]).unwrap().starts_with("all commands but a compaction are"));
+        assert!(refused([Space::Critical; 2]).unwrap().starts_with("writes and deletes are"));
     }
 
     #[test]

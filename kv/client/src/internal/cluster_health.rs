@@ -28,10 +28,34 @@ pub fn blank_reports(leader: &NodeReport) -> Reports {
 
 /// The writes for which a majority has the disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Writes {
+pub enum Writes {
+    /// At most a compaction.
     None,
+    /// Commands that do not grow the data.
     Deletes,
+    /// Any command.
     All,
+}
+
+impl Writes {
+    /// By the voters' last reports to this leader. `None` if no majority answers it: disk space is not the cause then.
+    #[must_use]
+    pub fn under(leader: &NodeReport) -> Option<Self> {
+        let cluster = ClusterHealth::of(Some(leader), blank_reports(leader));
+        let configuration = voters_of(leader);
+        cluster.tolerance(&configuration).may_fail()?;
+        Some(cluster.possible_writes(&configuration))
+    }
+}
+
+/// The voters that a node names in its status.
+fn voters_of(status: &NodeReport) -> Configuration {
+    let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    Configuration {
+        voters: ids(&status.voters),
+        voters_outgoing: ids(&status.voters_outgoing),
+        ..Configuration::default()
+    }
 }
 
 /// The members that answer, each with its health.
@@ -96,12 +120,7 @@ impl ClusterHealth {
     /// The same for the voters that a node names in its status.
     #[must_use]
     pub fn tolerance_by(&self, status: &NodeReport) -> Tolerance {
-        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        self.tolerance(&Configuration {
-            voters: ids(&status.voters),
-            voters_outgoing: ids(&status.voters_outgoing),
-            ..Configuration::default()
-        })
+        self.tolerance(&voters_of(status))
     }
 
     fn tolerance_of(&self, quorum: QuorumState) -> Tolerance {
@@ -173,16 +192,24 @@ impl ClusterHealth {
 
     /// Whether a change takes away the last voter that has a current state, intact values, or both. The others may be
     /// fetching theirs from it.
-    fn loses_intact_values(&self, dry_run: &DryRun) -> bool {
+    fn loses_last_copy(&self, dry_run: &DryRun) -> bool {
         use Obstacle::{Starting, StateBehind, ValuesDamaged};
-        let loses_last_without = |obstacles: &[Obstacle]| {
-            let passes =
-                |id| self.members.get(id).is_some_and(|health| !obstacles.iter().any(|it| health.has(*it)));
-            dry_run.before.voters.iter().any(passes) && !dry_run.after.voters.iter().any(passes)
-        };
-        let kinds: [&[Obstacle]; 3] =
-            [&[Starting, StateBehind], &[ValuesDamaged], &[Starting, StateBehind, ValuesDamaged]];
-        kinds.into_iter().any(loses_last_without) && !raft::mutant!("remove-last-intact")
+        let loses_current_state = self.loses_last_voter_without(&[Starting, StateBehind], dry_run);
+        let loses_intact_values = self.loses_last_voter_without(&[ValuesDamaged], dry_run);
+        let loses_both = self.loses_last_voter_without(&[Starting, StateBehind, ValuesDamaged], dry_run);
+        (loses_current_state || loses_intact_values || loses_both) && !raft::mutant!("remove-last-intact")
+    }
+
+    /// Members of 0.3.0 never report, so a missing report alone refuses nothing. But once a voter has one of the `obstacles`, one
+    /// without a report may have it too.
+    fn loses_last_voter_without(&self, obstacles: &[Obstacle], dry_run: &DryRun) -> bool {
+        let is_affected = |health: &Health| obstacles.iter().any(|obstacle| health.has(*obstacle));
+        let before = || dry_run.before.voters.iter().filter_map(|id| self.members.get(id));
+        let needs_report = before().any(is_affected) && !raft::mutant!("remove-beside-unreported");
+        let can_stand_in =
+            |health: &Health| !(is_affected(health) || (needs_report && health.has(Obstacle::Unknown)));
+        let mut after = dry_run.after.voters.iter().filter_map(|id| self.members.get(id));
+        before().any(can_stand_in) && !after.any(can_stand_in)
     }
 
     /// Why a membership change should not be made now, if it must keep the `required` writes working. Only the members in `confirmed`
@@ -198,7 +225,7 @@ impl ClusterHealth {
         if let Some(danger) = dry_run.danger() {
             return Some(danger);
         }
-        if self.loses_intact_values(&dry_run) {
+        if self.loses_last_copy(&dry_run) {
             return Some(Danger::NoQuorumAfter { silent: dry_run.after.voters });
         }
         let mut after = match required {
@@ -389,6 +416,15 @@ mod tests {
         let mut health = with_obstacle(Obstacle::ValuesDamaged, &[1, 2]);
         health.members.insert(NodeId(3), Obstacle::StateBehind.into());
         assert!(health.predict(&configuration, &[Change::Remove(NodeId(3))]).danger.is_some());
+    }
+
+    #[test]
+    fn a_voter_without_a_report_does_not_stand_in_for_the_last_intact_one() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let mut health = with_obstacle(Obstacle::ValuesDamaged, &[1]);
+        health.members.insert(NodeId(2), Obstacle::Unknown.into());
+        let is_refused = |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
+        assert_eq!([2, 3].map(is_refused), [false, true]);
     }
 
     #[test]
