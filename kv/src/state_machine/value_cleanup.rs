@@ -92,6 +92,11 @@ pub(super) struct ValueCleanup {
     has_reported_wait: bool,
 }
 
+/// Whether the file waits for no value, and this cluster version can record those that it lacks for good.
+fn can_rewrite(file: &ValueFile, version: ClusterVersion) -> bool {
+    file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
+}
+
 impl ValueCleanup {
     /// Does the next step, if there is one, and returns its size. No version below `floor` may be needed.
     pub(super) fn step(
@@ -113,7 +118,7 @@ impl ValueCleanup {
                 done => done,
             };
         }
-        self.report_wait(&files, room);
+        self.report_wait(&files, room, version);
         if self.marking.is_none() && self.floor < floor {
             // The values are presumed dead until the pass finds them. Later files have none below the floor.
             let marks: Marks =
@@ -137,8 +142,14 @@ impl ValueCleanup {
         Ok(Some(step_bytes as u64))
     }
 
-    fn report_wait(&mut self, files: &FileList, room: CleanupBudget) {
-        let smallest = files.iter().filter(|file| file.is_damaged()).map(|file| file.table.bytes()).min();
+    /// What a rewrite of this file would copy.
+    fn live_bytes(&self, file: &ValueFile) -> u64 {
+        file.table.bytes() - self.marks.get(&file.number).map_or(0, |dead| dead.bytes)
+    }
+
+    fn report_wait(&mut self, files: &FileList, room: CleanupBudget, version: ClusterVersion) {
+        let repairable = files.iter().filter(|file| file.is_damaged() && can_rewrite(file, version));
+        let smallest = repairable.map(|file| self.live_bytes(file)).min();
         let missing_bytes = smallest.unwrap_or(0).saturating_sub(room.spare_bytes);
         if missing_bytes > 0 && !self.has_reported_wait {
             tracing::warn!(
@@ -162,8 +173,7 @@ impl ValueCleanup {
         }
         let begin =
             |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default(), frees_links: false };
-        let live =
-            |file: &ValueFile| file.table.bytes() - self.marks.get(&file.number).map_or(0, |it| it.bytes);
+        let live = |file: &ValueFile| self.live_bytes(file);
         let dead: Vec<_> = files
             .iter()
             .filter(|file| live(file) == 0)
@@ -180,9 +190,7 @@ impl ValueCleanup {
         };
         let is_small = |file: &ValueFile| live(file) * (raft::drawn!(SMALL_FILES, 2) as u64) < file_bytes_max;
 
-        let is_ready = |file: &ValueFile| {
-            file.wanted().is_empty() && (may_have_holes(version) || file.lacking().is_empty())
-        };
+        let is_ready = |file: &ValueFile| can_rewrite(file, version);
         let damaged = || files.iter().filter(|file| file.is_damaged());
         let Some(spare_bytes) = room.spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
             let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;

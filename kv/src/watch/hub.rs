@@ -187,10 +187,13 @@ impl Inner {
             // Previous values may be on disk.
             let read = move || Ok((read_previous(&history, lacking)?, history));
             match blocking::run_on(&*self.store.worker, read).await {
-                Some(Ok(((_, Some(unread)), history))) if unread == after + 1 => break (history, after),
-                Some(Ok(((found, unread), _))) => {
+                Some(Ok((PreviousPairs { found, first_unread }, history))) => {
+                    if first_unread == Some(after + 1) {
+                        // Those of one revision are too large already.
+                        break (history, after);
+                    }
                     previous.extend(found);
-                    through_max = unread.map_or(through_max, |unread| unread - 1);
+                    through_max = first_unread.map_or(through_max, |unread| unread - 1);
                 }
                 Some(Err(error)) => {
                     self.store.failed(&error);
@@ -298,22 +301,25 @@ enum Next {
     Many { history: History, after: Revision },
 }
 
-/// Reads the previous pairs of some changes. If they are too large together, also returns the first revision that lacks one.
-fn read_previous(
-    history: &History,
-    changes: Vec<(Bytes, Revision)>,
-) -> Result<(Previous, Option<Revision>), StoreError> {
+struct PreviousPairs {
+    found: Previous,
+    /// If the pairs are too large together, the first revision that lacks one.
+    first_unread: Option<Revision>,
+}
+
+/// Reads the previous pairs of some changes.
+fn read_previous(history: &History, changes: Vec<(Bytes, Revision)>) -> Result<PreviousPairs, StoreError> {
     let mut previous = Previous::new();
     let mut bytes = 0;
     for (key, revision) in changes {
         if bytes >= raft::drawn!(PREVIOUS_BYTES_MAX) {
-            return Ok((previous, Some(revision)));
+            return Ok(PreviousPairs { found: previous, first_unread: Some(revision) });
         }
         let before = history.before(&key, revision)?;
         bytes += before.as_ref().map_or(0, |pair| pair.value.len());
         previous.insert((key, revision), before);
     }
-    Ok((previous, None))
+    Ok(PreviousPairs { found: previous, first_unread: None })
 }
 
 /// One watch. Dropping it ends the watch.

@@ -83,6 +83,9 @@ impl Trailer {
     }
 
     /// Where a file must have a trailer, according to the length in its extent. The file may have been truncated since.
+    ///
+    /// Only [`Self::extent_bytes`] gives a length that ends so shortly after a page boundary, unless that is the file's real length.
+    /// The extent of a segment without a trailer records the real length.
     pub(super) fn required_at(extent_bytes: u64, file_bytes: u64) -> Option<u64> {
         let ends_with_trailer = extent_bytes > PAGE_BYTES && extent_bytes % PAGE_BYTES == TRAILER_BYTES;
         (ends_with_trailer && extent_bytes != file_bytes).then(|| extent_bytes - TRAILER_BYTES)

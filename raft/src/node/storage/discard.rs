@@ -157,7 +157,8 @@ impl DiscardTimer {
     pub(super) fn pause(&mut self, commit: Index) {
         if let Some((confirmation, _)) = self.confirmation.take() {
             self.earlier_commit = Some(commit.min(confirmation.through));
-            self.ticks = self.ticks.next_multiple_of(PATIENCE_TICKS) - 1;
+            let next_question = self.ticks.next_multiple_of(PATIENCE_TICKS);
+            self.ticks = next_question - 1;
         }
     }
 

@@ -417,17 +417,18 @@ impl<S: StateMachine> Storage<S> {
     /// Starts a snapshot if one is needed and fits. If there is less space than `before`, also starts a checkpoint, so
     /// that old parts of the log can be removed.
     pub(crate) fn make_space(&mut self, space: Space, before: Space) {
-        if space > before {
+        let has_worsened = space > before;
+        if has_worsened {
             self.begin_checkpoint();
-        }
-        if space > before || space == Space::Ample {
             // A copy of the store can itself make space low. A snapshot would then take the rest of the cleanup reserve, and the
             // copy would be given up and begun again, for ever. A survey still starts a snapshot that it expects to free space.
             // Below the critical limit, the copy cannot go on anyway.
             let yields_to_copy = space == Space::Low
                 && self.machine.space_needs().is_copying
                 && !crate::mutant!("snapshot-starves-copy");
-            self.snapshots.free_space(space > before && !yields_to_copy);
+            self.snapshots.free_space(!yields_to_copy);
+        } else if space == Space::Ample {
+            self.snapshots.free_space(false);
         }
         if self.snapshots.is_awaited() && self.snapshots.begin(&self.space) {
             self.machine.snapshot();
