@@ -268,8 +268,9 @@ fn merge_tls(from_flags: Option<TlsFiles>, from_file: Option<TlsFiles>) -> Optio
         (Some(flags), Some(file)) if flags.self_signed_years.is_none() => Some(TlsFiles {
             cert: flags.cert,
             key: flags.key,
+            // A certificate alone says nothing about the clients.
+            ignore_names: flags.ignore_names && (flags.ca.is_some() || file.ignore_names),
             ca: flags.ca.or(file.ca),
-            ignore_names: flags.ignore_names,
             ..file
         }),
         (flags, file) => file.or(flags),

@@ -257,6 +257,7 @@ fn a_certificate_in_a_flag_drops_no_restriction_of_the_file() {
             .tls
             .clients
             .unwrap();
+        assert!(!tls.ignore_names, "{flags}");
         assert_eq!((tls.cert, tls.ca, tls.allowed_names.len()), (Some(cert.into()), Some("/a".into()), 1));
     }
 }
