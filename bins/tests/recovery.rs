@@ -326,10 +326,14 @@ fn a_recovery_is_refused_while_a_majority_answers() {
     assert!(code(&refused) == 2 && stderr(&refused).contains("are a majority"), "{}", stderr(&refused));
     assert_eq!(files(&cluster.data_dir(3)), before);
 
-    // Nor does it erase files behind a link.
+    // Nor does it erase files behind a link. Such a member still asks the others, so that they do not take it for lost.
     let logs = cluster.data_dir(3).join("logs");
     std::fs::rename(&logs, logs.with_file_name("elsewhere")).unwrap();
     std::os::unix::fs::symlink("elsewhere", &logs).unwrap();
+    start_forced(&mut cluster, 3);
+    assert_eq!(exit_code(&mut cluster, 3), 2);
+    assert!(cluster.data_dir(3).join("FORCED").exists(), "{}", cluster.logs());
+    (1..=2).for_each(|id| cluster.stop(id));
     assert!(stderr(&recover(&cluster, &[3], &["--apply"])).contains("is a symbolic link"));
 }
 

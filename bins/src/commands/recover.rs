@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +152,6 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
             )));
         }
         expect_owner(dir)?;
-        expect_no_link(dir)?;
         crate::owner::expect_writable(dir)?;
         expect_majority_lost(&plan).await?;
         let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
@@ -218,21 +217,6 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
 fn chosen_dir(plan: &Plan) -> &Path {
     let chosen = plan.survivors.iter().find(|survivor| survivor.member == plan.chosen);
     chosen.map_or(Path::new(""), |survivor| &survivor.path)
-}
-
-/// A folder of this data directory that is a symbolic link.
-pub(crate) fn linked_folder(dir: &Path) -> Option<PathBuf> {
-    let folders = [datadir::LOGS, datadir::SNAPSHOTS, datadir::STORE].map(|name| dir.join(name));
-    folders.into_iter().find(|path| path.is_symlink())
-}
-
-/// `cp -a` copies a link, and not its files. A recovery of such a copy would erase those of the original.
-pub(crate) fn expect_no_link(dir: &Path) -> Result<(), Failure> {
-    let Some(link) = linked_folder(dir) else { return Ok(()) };
-    Err(Failure::NotDone(format!(
-        "{} is a symbolic link, and a recovery would erase files that another directory may share; replace the link by a copy of them",
-        link.display()
-    )))
 }
 
 fn is_quarantine(dir: &Path) -> bool {

@@ -61,7 +61,6 @@ impl Host for Process<'_> {
 
     fn check_permissions(&self) -> io::Result<()> {
         let dir = &self.config.data_dir;
-        crate::commands::recover::expect_no_link(dir).map_err(io::Error::other)?;
         owner::expect_readable(dir).and_then(|()| owner::expect_writable(dir)).map_err(io::Error::other)
     }
 

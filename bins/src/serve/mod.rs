@@ -287,7 +287,7 @@ fn warn_about_data_dir(dir: &Path) {
     if let Some(warning) = crate::owner::warning(dir) {
         tracing::warn!("{warning}");
     }
-    if let Some(link) = crate::commands::recover::linked_folder(dir) {
+    if let Some(link) = raft::datadir::linked_folder(&RealDisk, dir) {
         tracing::warn!(
             "{} is a symbolic link, but a data directory belongs on one disk: the free space of another is not measured, a copy of \
              the directory shares these files, and a member that joins again gets a plain folder",

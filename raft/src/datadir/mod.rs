@@ -15,7 +15,7 @@ pub mod remove;
 mod tests;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::disk::{Disk, OpenMode};
 pub(crate) use full_disk::{is_disk_full, using_ballast};
@@ -26,6 +26,21 @@ pub(crate) use quarantine::{has_quarantine, is_quarantine_of};
 pub(crate) use recovery_marker::RecoveryMarker;
 pub use recovery_marker::RecoveryRequest;
 use remove::Replacement;
+
+/// A folder with data that is a symbolic link, if `dir` has one.
+#[must_use]
+pub fn linked_folder(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
+    [LOGS, SNAPSHOTS, STORE].into_iter().map(|name| dir.join(name)).find(|path| disk.is_symlink(path))
+}
+
+/// `cp -a` copies a link, and not its files. A recovery of such a copy would erase those of the original.
+pub(crate) fn expect_no_link(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    let Some(link) = linked_folder(disk, dir) else { return Ok(()) };
+    Err(io::Error::other(format!(
+        "{} is a symbolic link, and a recovery would erase files that another directory may share; replace the link by a copy of them",
+        link.display()
+    )))
+}
 
 /// Gives these files in `dir` the same new content, one after the other. Each change is atomic and durable. `staged` is the name
 /// under which the content is written first.

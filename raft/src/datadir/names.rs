@@ -69,7 +69,7 @@ names! {
     /// The manifest. It names both ends of the log, so that a missing segment or trailer is noticed.
     EXTENT_SUFFIX = ".extent", "logs/*{}", "log", Record;
     /// Says that no damage is known, so the next start need not read old segments.
-    LOG_CLOSED = "CLOSED", "logs/{}", "log", Record;
+    LOG_CLOSED = "CLOSED", "logs/{}", "log", Hint;
     /// A segment that was cut off after damage, until its entries are replaced.
     CUT_SUFFIX = ".cut", "logs/*{}", "log", Data;
     /// The next segment that is cut off.

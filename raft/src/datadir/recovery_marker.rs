@@ -13,6 +13,8 @@ use crate::disk::{Disk, OpenMode};
 const SEEN_LINE: &str = "The last start was asked to recover, so the next one ignores that.\n";
 /// There is one for each refusal.
 const REFUSED_LINE: &str = "A forced start was refused.\n";
+/// The same for a member with a restored backup. 0.3.0 takes these lines for [`SEEN_LINE`], as it does any text that it does not know.
+const NOT_ALONE_LINE: &str = "A forced start with a backup did not begin alone.\n";
 
 /// How much of the file is read.
 const BYTES_MAX: u64 = 1 << 10;
@@ -33,6 +35,8 @@ pub(crate) enum RecoveryMarker {
     Seen(RecoveryRequest),
     /// So many forced starts in a row were refused, and have ended. So does a restore that leaves a working cluster out.
     Refused { times: usize },
+    /// So many forced starts with a restored backup were refused, and have gone on as usual. The member may have got a log since.
+    NotAlone { times: usize },
 }
 
 impl RecoveryMarker {
@@ -64,6 +68,7 @@ impl RecoveryMarker {
             Self::Seen(RecoveryRequest::Forced) => SEEN_LINE.to_owned(),
             Self::Seen(RecoveryRequest::Of(cluster)) => format!("{SEEN_LINE}{cluster:032x}\n"),
             Self::Refused { times } => REFUSED_LINE.repeat(times),
+            Self::NotAlone { times } => NOT_ALONE_LINE.repeat(times),
         }
     }
 
@@ -71,6 +76,9 @@ impl RecoveryMarker {
     fn decode(text: &str) -> Self {
         if let times @ 1.. = text.matches(REFUSED_LINE).count() {
             return Self::Refused { times };
+        }
+        if let times @ 1.. = text.matches(NOT_ALONE_LINE).count() {
+            return Self::NotAlone { times };
         }
         let cluster =
             text.strip_prefix(SEEN_LINE).and_then(|line| u128::from_str_radix(line.trim_end(), 16).ok());

@@ -158,6 +158,11 @@ pub trait Disk: Send + Sync + 'static {
         copy(self, from, to)
     }
 
+    /// Whether this name is a symbolic link. By default, a disk has none.
+    fn is_symlink(&self, _path: &Path) -> bool {
+        false
+    }
+
     /// Removes a file. Durable only after [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors

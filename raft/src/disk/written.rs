@@ -103,6 +103,10 @@ impl Disk for CountingDisk {
         self.disk.link(from, to)
     }
 
+    fn is_symlink(&self, path: &Path) -> bool {
+        self.disk.is_symlink(path)
+    }
+
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.disk.remove_file(path)
     }

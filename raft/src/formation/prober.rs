@@ -149,7 +149,7 @@ impl Prober {
     ) -> Result<(ProbedPeer, Bytes), DialError> {
         let ours = own.and_then(|(identity, _)| Some(identity.cluster.as_ref()?.cluster));
         // Release 0.2.0 cannot tell more than a probe. Only a second failure shows that the node has not just restarted.
-        let mut is_last = false;
+        let mut has_failed_once = false;
         loop {
             let Probe { member: id, cluster, empty, joining, context, .. } =
                 self.ask_identity(address).await?;
@@ -178,7 +178,7 @@ impl Prober {
                     let parent = origin.map(|(cluster, origin)| Parent { cluster, kept: origin.last });
                     return Ok((ProbedPeer { has_leader, parent, last, outline, ..peer }, context));
                 }
-                _ if is_last => {
+                _ if has_failed_once => {
                     // A peer that has stopped during the probe looks like 0.2.0, whose word on a removal is believed unchecked.
                     // So check that it still answers.
                     if peer.says_removed {
@@ -186,7 +186,7 @@ impl Prober {
                     }
                     return Ok((ProbedPeer { is_old: true, ..peer }, context));
                 }
-                _ => is_last = true,
+                _ => has_failed_once = true,
             }
         }
     }

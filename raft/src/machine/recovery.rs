@@ -157,7 +157,7 @@ impl RawRecovery {
                 *last,
                 configuration,
             );
-            match preflight.also_at(&addresses).run(&*clock, &prober).await {
+            match preflight.also_at(&addresses).run_listening(&*clock, &prober, Some(&responder)).await {
                 Some((objection, _)) if !crate::mutant!("machine-asks-nobody") => {
                     Err(RecoveryError::Refused(objection))
                 }

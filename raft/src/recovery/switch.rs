@@ -23,6 +23,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     write: impl FnOnce(&Rebuilt<D>, &D, &Path) -> Result<Origin, D::Error>,
 ) -> Result<u128, D::Error> {
     let (dir, Identity { member, .. }) = (&survivor.dir, &survivor.identity);
+    datadir::expect_no_link(&**dir.disk(), dir.path()).map_err(failed(dir))?;
     if crate::mutant!("recover-removes-first") {
         remove_old_files(dir)?;
     }

@@ -9,7 +9,6 @@ use super::decide::{self, Conflict, List, LocalState, Phase, Step};
 use super::error::HealingError;
 use super::reconcile::{self, Leader};
 use crate::address::overlap;
-use crate::identity::Identity;
 use crate::node::{RaftHandle, StopReason};
 use crate::transport::{PeerState, Reach};
 use crate::{clock, lineage};
@@ -36,13 +35,11 @@ pub(crate) enum Departure {
 }
 
 impl Supervisor {
-    /// Without self-healing, an ordinary restart looks for no other cluster. But a member that has never run, was recovered, or has halted, could
-    /// be one side of a split brain.
+    /// Without self-healing, looks for a second cluster if this member could be one side of a split brain.
     pub(crate) async fn check_before_start(&self) -> Result<(), HealingError> {
         // The node reports a damaged identity, or repairs it.
         if let Ok(Some(identity)) = self.identity().await
-            && identity.cluster.is_some()
-            && (!identity.log_created || has_begun_alone(&identity) || self.halt_marker().await?.is_some())
+            && decide::probes_before_manual_start(&identity, self.halt_marker().await?.is_some())
         {
             let view = self.view(self.list().await?, Phase::Starting, Vec::new()).await?;
             self.change_files(&self.decide(&view)).await?;
@@ -178,12 +175,4 @@ impl Supervisor {
         list?;
         Ok(step)
     }
-}
-
-/// Whether a recovery or a restore has made this member the only one of a new cluster.
-fn has_begun_alone(identity: &Identity) -> bool {
-    identity
-        .cluster
-        .as_ref()
-        .is_some_and(|it| it.origin.is_some() && it.members.keys().eq([&identity.member]))
 }

@@ -79,7 +79,7 @@ impl Preflight {
     }
 
     /// The same, and also counts the calls that the member's `responder` gets.
-    pub(super) async fn run_listening(
+    pub(crate) async fn run_listening(
         self,
         clock: &dyn Clock,
         prober: &Prober,

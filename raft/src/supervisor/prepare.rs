@@ -11,6 +11,7 @@ use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::{Inspection, Recoverer};
 use super::{Supervisor, manual_join, quarantine};
+use crate::formation::ProbeRound;
 use crate::identity;
 use crate::node::{Environment, NodeOptions, StartError};
 
@@ -36,14 +37,14 @@ pub(super) async fn prepare<P: Program>(
         let dir = Arc::clone(&dir);
         recoverer.on_worker(move || quarantine::finish(&**dir.shared_disk(), dir.location())).await??;
     }
-    let found = recoverer.inspect().await?;
+    let mut found = recoverer.inspect().await?;
     let disk = found.state;
     let has_quarantine = found.has_quarantine;
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
     }
-    match check_founders(&intent, &found, options, environment, &recoverer).await? {
+    match check_founders(&intent, &mut found, options, environment, &recoverer).await? {
         LoneVerdict::NotOrdered => {}
         LoneVerdict::Alone => {
             options.join = false;
@@ -81,8 +82,8 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
-        // A restore or a flag can also leave one founder. That is no half-written file.
-        let is_told_to_be_alone = disk.has_backup && (!others.is_empty() || intent.recover.is_some());
+        let is_told_to_be_alone =
+            decide::is_told_to_be_alone(disk, !others.is_empty(), intent.recover.is_some());
         let list_file = if is_told_to_be_alone { None } else { intent.list_file };
         manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
     }
@@ -159,7 +160,7 @@ enum LoneVerdict {
 /// A restore or a flag can make the founders fewer than the listed members. The others may still have the old cluster, so this probes them.
 async fn check_founders(
     intent: &Intent,
-    found: &Inspection,
+    found: &mut Inspection,
     options: &NodeOptions,
     environment: &Environment,
     recoverer: &Recoverer,
@@ -174,16 +175,7 @@ async fn check_founders(
         None => LoneVerdict::NotOrdered,
     };
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
-    let forbids = |peer: &decide::ProbedPeer| {
-        intent.left_out.forbids_bootstrap(peer, is_forced_alone, found.was_refused())
-    };
-    if let Some(peer) = left_out.peers().into_iter().find(forbids) {
-        recoverer.record_refusal(found).await?;
-        return Err(PrepareError::ClusterExists { address: peer.address });
-    }
-    if let Some((address, error)) = left_out.rejections.into_iter().next() {
-        return Err(PrepareError::Unidentified(Objection::Unidentified { address, error }));
-    }
+    refuse_beside_left_out(intent, left_out, is_forced_alone, found, recoverer).await?;
     if verdict == LoneVerdict::Refused {
         if order == Some(LoneOrder::OnlyFounder) {
             return Err(PrepareError::NotAlone);
@@ -191,8 +183,30 @@ async fn check_founders(
         tracing::warn!(
             "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works, or a node rejects its TLS settings"
         );
+        recoverer.record_refused_bootstrap(found).await?;
     }
     Ok(verdict)
+}
+
+/// Ends the start if the members that a restore has left out may still have the old cluster. `left_out` has their answers.
+async fn refuse_beside_left_out(
+    intent: &Intent,
+    left_out: ProbeRound,
+    is_forced_alone: bool,
+    found: &Inspection,
+    recoverer: &Recoverer,
+) -> Result<(), PrepareError> {
+    let forbids = |peer: &decide::ProbedPeer| {
+        intent.left_out.forbids_bootstrap(peer, is_forced_alone, found.was_refused())
+    };
+    if let Some(peer) = left_out.peers().into_iter().find(forbids) {
+        recoverer.record_refusal(found).await?;
+        return Err(PrepareError::ClusterExists { address: peer.address });
+    }
+    match left_out.rejections.into_iter().next() {
+        Some((address, error)) => Err(PrepareError::Unidentified(Objection::Unidentified { address, error })),
+        None => Ok(()),
+    }
 }
 
 async fn judge_lone_order(
@@ -202,7 +216,7 @@ async fn judge_lone_order(
     recoverer: &Recoverer,
 ) -> Result<LoneVerdict, PrepareError> {
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
-        LoneStart::Needless => return Ok(LoneVerdict::NotOrdered),
+        LoneStart::Ordinary => return Ok(LoneVerdict::NotOrdered),
         LoneStart::NoData => {
             if disk.stage == Stage::Blank {
                 // It may have data, and only lack its identity.

@@ -150,7 +150,15 @@ impl Recoverer {
                 );
                 next_marker = None;
             }
-            (Verdict::UsedUp, None) => next_marker = marker,
+            (Verdict::UsedUp, None) => {
+                if decide::is_bootstrap_given_up(marker) {
+                    tracing::warn!(
+                        "{flag} is ignored from now on, because it was refused {} times. To try again, start once without it",
+                        decide::REFUSALS_MAX
+                    );
+                }
+                next_marker = marker;
+            }
             (Verdict::UsedUp, Some(_)) => {
                 tracing::warn!(
                     "{flag} is ignored, because the last start was told to recover too; remove it. To recover again, start once without it, or run \
@@ -259,8 +267,12 @@ impl Recoverer {
         let prepare = Arc::clone(prepare);
         let mut progress = self.progress();
         let dir = Arc::clone(&self.dir);
-        let read =
-            move || (prepare(&mut progress), preflight::opponents(&**dir.shared_disk(), dir.location()));
+        let read = move || {
+            let disk = &**dir.shared_disk();
+            let prepared = prepare(&mut progress)
+                .and_then(|prepared| datadir::expect_no_link(disk, dir.location()).map(|()| prepared));
+            (prepared, preflight::opponents(disk, dir.location()))
+        };
         match self.on_worker(read).await? {
             // The directory is another process's, so this start must not use up the request there.
             (Err(error), _) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -315,6 +327,14 @@ impl Recoverer {
     /// Records that a restored member was refused beside a cluster. The first start that passes removes the marker.
     pub(super) async fn record_refusal(&self, found: &Inspection) -> Result<(), PrepareError> {
         self.change_marker(found.marker, Some(RecoveryMarker::Refused { times: 1 })).await
+    }
+
+    /// Records that a forced member with a backup may not begin alone.
+    pub(super) async fn record_refused_bootstrap(&self, found: &mut Inspection) -> Result<(), PrepareError> {
+        let refused = Some(decide::after_refused_bootstrap(found.marker));
+        self.change_marker(found.marker, refused).await?;
+        found.marker = refused;
+        Ok(())
     }
 
     pub(super) async fn probe(&self, addresses: &[String]) -> ProbeRound {

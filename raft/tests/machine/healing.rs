@@ -119,6 +119,29 @@ async fn a_recovery_needs_a_lost_majority_and_uses_no_index_again() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
+async fn a_recovery_is_refused_if_a_member_calls_from_elsewhere_or_the_log_is_behind_a_link() {
+    let cluster = Cluster::new();
+    let nodes = cluster.start_all().await;
+    nodes[0].call("word".to_owned()).await.unwrap();
+    tokio::join!(nodes[0].shutdown(), nodes[1].shutdown(), nodes[2].shutdown());
+    let recover = async || Node::<Words>::recover(&cluster.options(1)).await.unwrap().apply().await;
+
+    let mut moved = cluster.options(2);
+    moved.raft.listen = "127.0.0.1:0".to_owned();
+    let moved = Node::<Words>::start(moved).await.unwrap();
+    let refused = recover().await;
+    assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+    moved.shutdown().await;
+
+    let logs = cluster.dir.path().join("1/logs");
+    std::fs::rename(&logs, logs.with_file_name("elsewhere")).unwrap();
+    std::os::unix::fs::symlink("elsewhere", &logs).unwrap();
+    let refused = recover().await.unwrap_err().to_string();
+    assert!(refused.contains("is a symbolic link"), "{refused}");
+}
+
+#[tokio::test]
 async fn the_last_resort_hands_over_with_the_work_and_says_why() {
     let cluster = Cluster::new();
     let nodes = cluster.start_all().await;

@@ -181,7 +181,7 @@ pub(crate) const fn lone_order(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoneStart {
     /// It has a log, so the order asks for a recovery (`recovery_request`). Or it is alone anyway.
-    Needless,
+    Ordinary,
     /// It is refused. The path may be wrong, or the flag is on all members, and an empty cluster would look like lost data.
     NoData,
     /// It has a backup. It begins alone unless a cluster works, or another member has the same order (`bootstrap`).
@@ -193,12 +193,12 @@ pub(crate) enum LoneStart {
 /// `has_others`: the flags list other members, or say that the cluster exists.
 pub(crate) fn lone_start(disk: DiskState, has_others: bool) -> LoneStart {
     match disk.stage {
-        Stage::HasRun => LoneStart::Needless,
+        Stage::HasRun => LoneStart::Ordinary,
         Stage::Admitted { founders } if disk.has_backup => LoneStart::Decided { is_alone: founders == 1 },
         _ if disk.has_backup && mutant!("lone-start-unprobed") => LoneStart::Decided { is_alone: true },
         _ if disk.has_backup => LoneStart::AfterPreflight,
         _ if has_others => LoneStart::NoData,
-        _ => LoneStart::Needless,
+        _ => LoneStart::Ordinary,
     }
 }
 
@@ -226,8 +226,32 @@ pub fn may_start_without_list(identity: Option<&Identity>, is_told_to_recover: b
     let Some(Identity { member, cluster: Some(record), log_created: true, .. }) = identity else {
         return false;
     };
-    let has_begun_alone = record.members.keys().eq([member]);
-    !has_begun_alone && !is_told_to_recover
+    let was_only_founder = record.members.keys().eq([member]);
+    !was_only_founder && !is_told_to_recover
+}
+
+/// Without self-healing, a member with data needs no list, which may be out of date. But a recovered one must look for its old
+/// majority before its first start, and would probe nobody if a faulty list counted as empty.
+#[must_use]
+pub fn needs_list_for_first_start(identity: &Identity) -> bool {
+    !identity.log_created && has_begun_alone(identity)
+}
+
+/// Without self-healing, an ordinary restart looks for no other cluster. But a member that has never run, was recovered, or has halted, could
+/// be one side of a split brain.
+pub(crate) fn probes_before_manual_start(identity: &Identity, has_halted: bool) -> bool {
+    identity.cluster.is_some() && (!identity.log_created || has_begun_alone(identity) || has_halted)
+}
+
+/// Whether a recovery or a restore has made this member the only one of a new cluster.
+fn has_begun_alone(identity: &Identity) -> bool {
+    let Some(record) = &identity.cluster else { return false };
+    record.origin.is_some() && record.members.keys().eq([&identity.member])
+}
+
+/// A restore or a flag can also leave one founder. Its list is then no half-written file, and need not settle.
+pub(crate) const fn is_told_to_be_alone(disk: DiskState, has_others: bool, is_told_to_recover: bool) -> bool {
+    disk.has_backup && (has_others || is_told_to_recover)
 }
 
 /// How a member begins whom the operator adds by its address, without self-healing.
@@ -313,7 +337,7 @@ mod tests {
     fn beside_others_a_member_begins_alone_only_with_a_backup_and_after_a_probe() {
         for disk in all_disks() {
             match lone_start(disk, true) {
-                LoneStart::Needless => assert_eq!(disk.stage, Stage::HasRun),
+                LoneStart::Ordinary => assert_eq!(disk.stage, Stage::HasRun),
                 LoneStart::NoData => assert!(!disk.has_backup),
                 LoneStart::AfterPreflight => assert!(disk.has_backup && !disk.is_member()),
                 LoneStart::Decided { is_alone } => {
@@ -321,6 +345,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn without_self_healing_only_the_first_start_of_a_recovered_member_needs_its_list() {
+        use crate::core::{LogId, Member, NodeId};
+        let needs_list = |is_recovered: bool, log_created| {
+            let origin =
+                is_recovered.then_some(crate::snapshot::Origin { last: LogId::ZERO, bytes: 0, checksum: 0 });
+            let members = [(NodeId(1), Member::default())].into();
+            let cluster = Some(crate::identity::ClusterRecord { cluster: 7, members, origin });
+            needs_list_for_first_start(&Identity { member: NodeId(1), incarnation: 1, cluster, log_created })
+        };
+        assert!(needs_list(true, false));
+        assert!(!needs_list(true, true) && !needs_list(false, false));
     }
 
     #[test]

@@ -65,16 +65,20 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list};
+pub use first_start::{
+    BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list,
+    needs_list_for_first_start,
+};
 pub(crate) use first_start::{
-    DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy, lone_order,
-    lone_start, manual_start, without_restorer, would_hide_quarantine,
+    DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
+    is_told_to_be_alone, lone_order, lone_start, manual_start, probes_before_manual_start, without_restorer,
+    would_hide_quarantine,
 };
 pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
 pub(crate) use recovery_request::{
-    AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, is_forced_to_bootstrap,
-    is_wrong_volume, judge_request,
+    AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, after_refused_bootstrap,
+    is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request,
 };
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};

@@ -19,7 +19,9 @@ impl LifeCycle {
         let mut claimants = members.clone();
         claimants.retain(|peer| peer.is_recovering && !mutant!("recover-deaf"));
         self.has_met_claimant |= !claimants.is_empty();
-        self.met_members.retain(|_| !mutant!("recover-forgets"));
+        if mutant!("recover-forgets") {
+            self.met_members.clear();
+        }
         self.met_members.extend(members.iter().map(|peer| peer.id));
         self.met_ancestors.extend(ancestors(own, view).map(|peer| peer.id));
         self.rejections.extend(view.rejections.clone());
@@ -69,17 +71,22 @@ impl LifeCycle {
         let has_majority = |voters: &BTreeSet<NodeId>| {
             voters.is_empty() || voters.intersection(&living).count() > voters.len() / 2
         };
+        let known_voters_are_majority = own.voters.iter().all(has_majority);
+
         // An old volume does not know the ids of today's voters. So unknown members count too.
-        let may_vote = self.met_members.difference(&own.learners).count();
-        let voters = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0);
+        let half = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0) / 2;
+        let others_are_majority = self.met_members.difference(&own.learners).count() > half;
+
         // An id above all known voters may be the successor of one, and then completes a majority with the survivors.
         let newest_voter = own.voters.iter().flatten().max();
         let is_voter_or_newer =
             |id: &&NodeId| Some(*id) > newest_voter || own.voters.iter().any(|set| set.contains(id));
-        let with_survivors = living.difference(&own.learners).filter(is_voter_or_newer).count();
-        let is_outnumbered = may_vote.max(with_survivors) > voters / 2 && !mutant!("recover-counts-ids");
-        let is_needless =
-            !self.met_members.is_empty() && (own.voters.iter().all(has_majority) || is_outnumbered);
+        let successors_complete_majority =
+            living.difference(&own.learners).filter(is_voter_or_newer).count() > half;
+
+        let may_be_majority =
+            (others_are_majority || successors_complete_majority) && !mutant!("recover-counts-ids");
+        let is_needless = !self.met_members.is_empty() && (known_voters_are_majority || may_be_majority);
         is_needless.then_some(Objection::Majority { members: living })
     }
 

@@ -78,7 +78,25 @@ pub(crate) fn is_forced_to_bootstrap(
     marker: Option<RecoveryMarker>,
 ) -> bool {
     let is_used_up = marker.is_some_and(|it| uses_up(it, RecoveryRequest::Forced));
-    request == Some(RecoveryRequest::Forced) && !(is_rejoining && is_used_up)
+    request == Some(RecoveryRequest::Forced)
+        && !(is_rejoining && is_used_up)
+        && !is_bootstrap_given_up(marker)
+}
+
+/// A forced member with a backup does not begin beside its old cluster, and usually ends. systemd would repeat that start until the
+/// old cluster happens to be silent, so these refusals are counted too.
+pub(crate) fn after_refused_bootstrap(marker: Option<RecoveryMarker>) -> RecoveryMarker {
+    let before = match marker {
+        Some(RecoveryMarker::NotAlone { times }) => times,
+        _ => 0,
+    };
+    RecoveryMarker::NotAlone { times: before + 1 }
+}
+
+/// Whether the flag is ignored after [such refusals](after_refused_bootstrap).
+pub(crate) fn is_bootstrap_given_up(marker: Option<RecoveryMarker>) -> bool {
+    matches!(marker, Some(RecoveryMarker::NotAlone { times }) if times >= REFUSALS_MAX)
+        && !mutant!("forced-restore-stays-armed")
 }
 
 /// What follows a refusal.
@@ -124,6 +142,20 @@ mod tests {
         let seen = forced.map(RecoveryMarker::Seen);
         assert!(!is_forced_to_bootstrap(forced, true, seen));
         assert!(is_forced_to_bootstrap(forced, false, seen) && is_forced_to_bootstrap(forced, true, None));
+    }
+
+    #[test]
+    fn a_forced_restore_that_is_left_on_is_tried_a_few_times_and_recovers_nothing_later() {
+        let mut marker = None;
+        let mut attempts = 0;
+        while attempts < 9 && is_forced_to_bootstrap(Some(RecoveryRequest::Forced), false, marker) {
+            attempts += 1;
+            marker = Some(after_refused_bootstrap(marker));
+            for cluster in [None, Some(7)] {
+                assert_eq!(judge_request(RecoveryRequest::Forced, cluster, marker), Verdict::UsedUp);
+            }
+        }
+        assert_eq!(attempts, REFUSALS_MAX);
     }
 
     #[test]

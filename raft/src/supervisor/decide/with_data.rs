@@ -82,19 +82,18 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
     if !opponents.is_empty() && !mutant!("conflict-forgotten") {
         return Step::Stay;
     }
-    match split_brain::before_start(own, view, options) {
-        Some(conflict) if !mutant!("start-asks-nobody") => Step::Stop(conflict),
-        _ if let Some(objection) = unchecked_recovery(own, view) => {
-            Step::Refuse { objection, is_shared: false }
-        }
-        _ if is_listed
-            && view.sights.iter().any(is_removal_unproven)
-            && !mutant!("doubted-removal-serves") =>
-        {
-            Step::AwaitProof
-        }
-        _ => Step::Serve,
+    if let Some(conflict) = split_brain::before_start(own, view, options)
+        && !mutant!("start-asks-nobody")
+    {
+        return Step::Stop(conflict);
     }
+    if let Some(objection) = unchecked_recovery(own, view) {
+        return Step::Refuse { objection, is_shared: false };
+    }
+    if is_listed && view.sights.iter().any(is_removal_unproven) && !mutant!("doubted-removal-serves") {
+        return Step::AwaitProof;
+    }
+    Step::Serve
 }
 
 /// The old majority may have returned between a recovery and its first start. With a wrong certificate, this member would not see that.
