@@ -71,10 +71,15 @@ impl HarshSteps<'_> {
         match chore {
             Chore::Snapshot => {
                 let Some(view) = self.cluster.view(node) else { return Ok(()) };
-                let snapshot = view.raft().read_snapshot(view.applied().index);
+                // It refuses while it rewrites a damaged file.
+                let snapshot = async {
+                    while !matches!(view.raft().read_snapshot(view.applied().index).await, Ok(Ok(()))) {
+                        self.context.time.sleep(crate::simulation::SECOND).await;
+                    }
+                };
                 if self.answer(HEAL_NS_MAX, snapshot).await.is_none() {
                     return Err(self
-                        .stuck(&format!("n{node} writes a snapshot with lost values"), HEAL_NS_MAX)
+                        .stuck(&format!("n{node} writes a readable snapshot with lost values"), HEAL_NS_MAX)
                         .await);
                 }
             }

@@ -100,7 +100,22 @@ impl StoreSteps<'_> {
             failure.detail +=
                 &format!("\n  no fault is active, but the last request for that ended with: {error}");
         }
-        result
+        result?;
+        self.transfer_until_it_leads(client, successor).await
+    }
+
+    /// An election excuses a late transfer, and each transfer causes one. So this finds those that elect the wrong member.
+    async fn transfer_until_it_leads(&self, client: &Client, successor: u8) -> Result<(), Failure> {
+        let transferred = async {
+            while self.cluster.leader() != Some(successor) {
+                let _ = client.transfer_leader(Some(NodeId(successor.into()))).await;
+                self.context.time.sleep(WATCH_NS).await;
+            }
+        };
+        match self.answer(HEAL_NS_MAX, transferred).await {
+            Some(()) => Ok(()),
+            None => Err(self.stuck(&format!("n{successor} gets the leadership"), HEAL_NS_MAX).await),
+        }
     }
 
     /// The leader measures the period in steps of a tenth, and its clock can be a tenth slow.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use kv::command::KeyRange;
+use kv::client::{ClientError, ClientReason};
+use kv::command::{KeyRange, Refusal};
 use kv::state_machine::KvReader;
 use kv::watch::{WatchError, WatchRequest};
 use tokio::sync::oneshot;
@@ -26,6 +27,15 @@ pub(super) struct RaceWatch {
     through: Arc<AtomicU64>,
     /// Dropping this ends the watch. It is closed if the watch has ended by itself, or with its process.
     stop: oneshot::Sender<()>,
+}
+
+/// Whether no event of a race explains that a client's watch ends like this before revision `next`.
+fn is_untrue(error: &ClientError, next: u64, compacted: u64) -> bool {
+    match error.reason() {
+        ClientReason::Refused(Refusal::RevisionCompacted { .. }) => compacted <= next,
+        ClientReason::WrongAnswer { .. } => true,
+        _ => false,
+    }
 }
 
 impl StoreSteps<'_> {
@@ -54,7 +64,16 @@ impl StoreSteps<'_> {
             let mut watch = client.watch(request.clone()).await.ok()?;
             while watch.next_revision() <= last {
                 let next = watch.next_revision();
-                let events = watch.next().await.ok()?;
+                let events = match watch.next().await {
+                    Ok(events) => events,
+                    Err(error) => {
+                        if is_untrue(&error, next, model.now().compacted()) {
+                            let text = format!("a client's watch ends at revision {next} with: {error}");
+                            invariants.fail(Failure::new(EVENTS, text).at(Site::on(node).revision(next)));
+                        }
+                        return None;
+                    }
+                };
                 let revisions = next..=watch.next_revision() - 1;
                 let compacted = model.now().compacted();
                 if let Err(difference) = model.now().check_events(&request, revisions, &events, compacted) {

@@ -225,6 +225,7 @@ impl StoreSteps<'_> {
         self.wait(&format!("n{node} replaces its snapshot"), HEAL_NS_MAX, has_intact_snapshot).await?;
         self.cluster.crash(node, false, Unsynced::Lost);
         self.state.damaged_values.lock().remove(&node);
+        self.context.invariants.rules().damaged_disks.remove(&node);
         self.cluster.start(node);
         self.wait(&format!("n{node} starts with intact values"), HEAL_NS_MAX, has_intact_values).await
     }

@@ -6,7 +6,7 @@
 //! - One in the log, once a snapshot of that node has the value. It may drop the entry at any time, and cannot know of later damage.
 //! - One in a log with damage, once the value has been in a file. A log can only be read in order.
 //! - One that only an unfinished snapshot links. That link is garbage, and its node cannot know that the store's file is gone.
-//! - One in a link that existed when one of its node's snapshots was damaged or removed, if the store has moved the value. Only a snapshot has the
+//! - One in a link of a snapshot that a fault has damaged or removed, or of an earlier one, if the store has moved the value. Only a snapshot has the
 //!   table of the old file.
 //! - One in a snapshot's own file, which can only be read as a whole.
 //! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
@@ -336,7 +336,9 @@ impl Conservation {
     }
 
     fn is_unfinished_link(&self, copy: &Copy) -> bool {
-        link_number(&copy.path) > self.finished.get(&copy.node).and_then(|folder| folder.last_link)
+        let Some(number) = link_number(&copy.path) else { return false };
+        let last_link = self.finished.get(&copy.node).and_then(|folder| folder.last_link);
+        last_link.is_none_or(|last| number > last)
     }
 
     pub(crate) fn is_owed(&self, id: u32) -> bool {

@@ -36,6 +36,14 @@ fn blames_intact_files(machine: &Machine, why: &str) -> bool {
         ("/identity", was_hit(&[Part::Other])),
         ("/logs", machine.was_damaged_in("logs") || was_hit(&[Part::Log, Part::Other])),
         (
+            "/store",
+            // A snapshot's links are the store's value files.
+            machine.was_damaged_in("store")
+                || machine.was_damaged_in("values")
+                || machine.was_damaged_in("snapshots")
+                || was_hit(&[Part::Store, Part::Values, Part::Record, Part::Other]),
+        ),
+        (
             "/snapshots",
             // A snapshot links the store's value files.
             machine.was_damaged_in("snapshots")

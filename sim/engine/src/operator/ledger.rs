@@ -110,6 +110,11 @@ impl Ledger {
         self.removed.extend(ids.iter().map(|id| (cluster, *id)));
     }
 
+    /// Whether a configuration has removed this member, or a recovery of its cluster has run.
+    pub(super) fn is_replaced(&self, cluster: u128, id: NodeId) -> bool {
+        self.removed.contains(&(cluster, id)) || self.applied.keys().any(|other| supersedes(*other, cluster))
+    }
+
     pub(super) fn set_aside(&mut self, cluster: u128, id: NodeId, keys: Keys) {
         self.set_aside.push((cluster, id, keys));
     }

@@ -179,6 +179,16 @@ pub(super) struct State<S: Service> {
 }
 
 impl<S: Service> State<S> {
+    /// Whether a pod has a true reason to end without an error: it is not listed, or was replaced and does not heal.
+    fn may_leave(&self, pod: usize) -> bool {
+        let Pod { list, heals, name: own, volume, .. } = &self.pods[pod];
+        if *heals {
+            return !list.contains_key(&name(*own));
+        }
+        let Some(Identity { member, cluster: Some(record), .. }) = volume.identity() else { return false };
+        self.ledger.is_replaced(record.cluster, member)
+    }
+
     /// Records what the member on a pod knows, or that it has given up its files.
     fn take_stock(&mut self, pod: usize) {
         let Pod { volume, member, .. } = &mut self.pods[pod];
@@ -483,10 +493,10 @@ impl<S: Service> Pods<S> {
     }
 
     fn exited(&self, pod: usize, error: Option<String>) {
+        self.take_stock();
         let state = &mut *self.state.lock();
-        let Pod { list, heals, name: own, .. } = &state.pods[pod];
-        let may_leave = error.is_none() && !(*heals && list.contains_key(&name(*own)));
-        let text = error.unwrap_or_else(|| "it takes itself for not listed".to_owned());
+        let may_leave = error.is_none() && state.may_leave(pod);
+        let text = error.unwrap_or_else(|| "it takes itself for removed, or for not listed".to_owned());
         self.note(&format!("p{pod} exits: {text}"));
         if !state.allowed_exits.iter().any(|allowed| text.contains(allowed)) && !may_leave {
             let names = state.pods[pod].volume.names().join(", ");

@@ -185,8 +185,10 @@ fn draw(step: &str, random: &mut Random) -> Race {
         rivals.retain(|rival| *rival != Rival::Users);
         endings.push(Rival::Users);
     }
-    // An index past the end means none.
-    rivals.extend(endings.get(random.below(RACES_PER_ENDING) as usize));
+    let drawn = random.below(RACES_PER_ENDING) as usize;
+    if drawn < endings.len() {
+        rivals.push(endings[drawn]);
+    }
     let skips = *random.pick(&[0, 0, 0, 1, 2, 4]);
     Race { step: step.to_owned(), skips, rivals, seed: random.next_u64() }
 }

@@ -14,6 +14,11 @@ use crate::report::{Failure, Witness};
 /// How many of 1,000 runs make each check, if they can.
 const CHECKED_PER_MILLE: u32 = 300;
 
+pub(super) fn damaged_without_fault(node: u8, error: &dyn std::fmt::Display) -> Failure {
+    let text = format!("n{node} hands out a damaged snapshot, although no fault has hit its files: {error}");
+    Failure::new("a snapshot keeps its files", text).seen_in([Witness::Node { node }])
+}
+
 impl Simulation {
     /// In some runs, damages the snapshots of these nodes. Returns whether it did.
     pub(super) fn damage_snapshots(&self, nodes: &BTreeSet<u8>) -> bool {
@@ -65,12 +70,7 @@ impl Simulation {
         match self.answer(HEAL_NS_MAX, backup(index)).await {
             Some(Ok(Ok(()))) => {}
             Some(Ok(Err(error))) if self.cluster.machine(node).is_untouched() => {
-                let text = format!(
-                    "n{node} hands out a damaged snapshot, although no fault has hit its files: {error}"
-                );
-                return Err(
-                    Failure::new("a snapshot keeps its files", text).seen_in([Witness::Node { node }])
-                );
+                return Err(damaged_without_fault(node, &error));
             }
             // The file may have the damage of an earlier fault, or the node refuses for now.
             Some(_) => return Ok(()),

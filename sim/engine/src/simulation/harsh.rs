@@ -115,6 +115,7 @@ impl Simulation {
             if written.is_finished() && members.iter().all(is_settled) {
                 return Ok(Some(serving));
             }
+            // Applying some entry is not serving, as long as the write has not succeeded.
             let serving = if written.is_finished() { serving } else { BTreeSet::new() };
             if !is_patient && self.is_beyond_repair(&members, &serving) {
                 written.abort();

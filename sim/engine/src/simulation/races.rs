@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use raft::core::{Change, Index, NodeId};
 
+use super::damaged_snapshots::damaged_without_fault;
 use super::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, Stage, Steps, WATCH_NS};
 use crate::cluster::{Unsynced, host};
 use crate::env::holds::{self, Hold};
@@ -144,7 +145,7 @@ impl Simulation {
                 "log-read" => self.fall_behind(node).await,
                 "snapshot" => {
                     self.answer(SECOND, self.workload.write_through(node)).await;
-                    self.write_snapshot(node).await;
+                    self.write_snapshot(node).await?;
                 }
                 _ => steps(Stage::Provoke(step), self, &[node].into()).await?,
             }
@@ -211,10 +212,16 @@ impl Simulation {
         }
     }
 
-    async fn write_snapshot(&self, node: u8) -> bool {
-        let Some(view) = self.cluster.view(node) else { return false };
-        let written = self.answer(RIVAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await;
-        matches!(written, Some(Ok(Ok(()))))
+    /// Returns whether the node has handed out a snapshot. That is verified now, because a later one may replace it unseen.
+    async fn write_snapshot(&self, node: u8) -> Result<bool, Failure> {
+        let Some(view) = self.cluster.view(node) else { return Ok(false) };
+        match self.answer(RIVAL_NS_MAX, view.raft().read_snapshot(view.applied().index)).await {
+            Some(Ok(Ok(()))) => Ok(true),
+            Some(Ok(Err(error))) if self.cluster.machine(node).is_untouched() => {
+                Err(damaged_without_fault(node, &error))
+            }
+            _ => Ok(false),
+        }
     }
 
     /// A request for a snapshot is content with an existing one. So the node first applies another entry, if it can.
@@ -223,7 +230,7 @@ impl Simulation {
         let before = applied();
         self.answer(SECOND, self.workload.write_through(self.cluster.leader().unwrap_or(node))).await;
         let is_newer = self.within(SECOND / 2, || applied() > before).await?;
-        Ok(self.write_snapshot(node).await && is_newer)
+        Ok(self.write_snapshot(node).await? && is_newer)
     }
 
     /// Lets a node miss a write, which the leader must then read from its disk.
@@ -263,7 +270,7 @@ impl Simulation {
             let Some(leader) = other_leader() else { break };
             // Few large entries fill a segment at less cost than many small ones.
             self.answer(SECOND, self.workload.grow(leader)).await;
-            self.write_snapshot(leader).await;
+            self.write_snapshot(leader).await?;
             self.watch_until(self.context.time.now_ns() + WATCH_NS).await?;
             if let (Some(ahead), Some(behind)) = (status(leader).await, status(node).await)
                 && ahead.prev.index > behind.durable
