@@ -260,8 +260,7 @@ impl Raft {
         };
         let is_higher =
             |id: &NodeId| priorities.of(*id) > priorities.of(own) && !crate::mutant!("priority-ignored");
-        let is_wanted = |id: &NodeId| is_higher(id) || crate::mutant!("priority-to-any");
-        self.ranked_voters(Some(own)).into_iter().take_while(is_wanted).find(is_proven)
+        self.ranked_voters(Some(own)).into_iter().take_while(is_higher).find(is_proven)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::core::{Index, Raft, ReadyNumber, Space};
 pub struct DiskHealth {
     /// Whether its free space is sufficient.
     pub space: Space,
-    /// Whether `space` says nothing yet, because the node catches up with data that might not fit.
+    /// Whether `space` says nothing yet, because the node has just started, or catches up with data that might not fit.
     pub is_unmeasured: bool,
     /// Whether the oldest write to the log has taken an election timeout.
     pub is_stalled: bool,
@@ -20,8 +20,16 @@ pub struct DiskHealth {
 }
 
 /// The published value. Clones share it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct SharedDiskHealth(Arc<Mutex<DiskHealth>>);
+
+impl Default for SharedDiskHealth {
+    /// That of a node before its first tick.
+    fn default() -> Self {
+        let is_unmeasured = !crate::mutant!("unmeasured-start-is-spare");
+        Self(Arc::new(Mutex::new(DiskHealth { is_unmeasured, ..DiskHealth::default() })))
+    }
+}
 
 impl SharedDiskHealth {
     pub(crate) fn get(&self) -> DiskHealth {
@@ -55,24 +63,37 @@ pub(super) struct DiskMonitor {
     stall_ticks: u32,
     write: Wait<ReadyNumber>,
     apply: Wait<Index>,
+    /// The core takes the disk for ample until then.
+    awaits_first_measurement: bool,
 }
 
 impl DiskMonitor {
     pub(super) fn new(published: SharedDiskHealth, stall_ticks: u32) -> Self {
-        Self { published, stall_ticks, write: Wait::NONE, apply: Wait::NONE }
+        Self { published, stall_ticks, write: Wait::NONE, apply: Wait::NONE, awaits_first_measurement: true }
     }
 
     /// Publishes a change between two ticks.
     pub(super) fn publish_space(&self, raft: &Raft) {
         let mut published = self.published.0.lock().unwrap_or_else(PoisonError::into_inner);
         published.space = raft.space();
-        published.is_unmeasured = raft.is_unmeasured();
+        published.is_unmeasured = self.is_unmeasured(raft);
     }
 
-    pub(super) fn tick(&mut self, raft: &Raft, oldest_write: Option<ReadyNumber>) {
+    fn is_unmeasured(&self, raft: &Raft) -> bool {
+        raft.is_unmeasured()
+            || (self.awaits_first_measurement && !crate::mutant!("unmeasured-start-is-spare"))
+    }
+
+    pub(super) fn tick(
+        &mut self,
+        raft: &Raft,
+        oldest_write: Option<ReadyNumber>,
+        awaits_first_measurement: bool,
+    ) {
+        self.awaits_first_measurement = awaits_first_measurement;
         *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) = DiskHealth {
             space: raft.space(),
-            is_unmeasured: raft.is_unmeasured(),
+            is_unmeasured: self.is_unmeasured(raft),
             is_stalled: self.write.tick(oldest_write) >= self.stall_ticks,
             is_apply_stalled: self.apply.tick(raft.next_to_apply()) >= self.stall_ticks,
             is_log_damaged: raft.is_damaged(),

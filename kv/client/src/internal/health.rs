@@ -44,8 +44,8 @@ pub enum Obstacle {
     Blocked,
     /// Its state machine loads a snapshot, waits for one, or is far behind its log.
     StateBehind,
-    /// It is a learner that has not yet applied what it has received, and then measured its disk. Or it is a voter
-    /// that has not yet done so with a backlog that might not fit.
+    /// It has just started, and has yet to measure its disk. Or it has yet to do so after applying what it has received: a
+    /// learner always, and a voter with a backlog that might not fit.
     Unmeasured,
     /// Its state machine has been applying one entry for an election timeout.
     ApplyStalled,
@@ -122,7 +122,9 @@ impl fmt::Display for Obstacle {
                 "waits for the repair of a value, or for the disk space to record a new cluster version"
             }
             Self::StateBehind => "has a state that is behind its log",
-            Self::Unmeasured => "catches up, and does not know yet whether its disk is large enough",
+            Self::Unmeasured => {
+                "starts or catches up, and does not know yet whether its disk is large enough"
+            }
             Self::ApplyStalled => "takes long to apply an entry",
             Self::FrontHolds => "has a front that holds its clients",
             Self::SourceFailing => "has a problem with its source",

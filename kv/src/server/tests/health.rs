@@ -57,12 +57,29 @@ async fn until_cluster_says(node: &Node, expected: &str) {
 /// Starts three members, of which the third has a full disk and does not lead.
 async fn start_with_full_follower(dir: &Path) -> Vec<Node> {
     let nodes = start(dir, |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await;
+    // It is not healthy before its first measurement either, but for another reason.
+    while !own_health(&api(&nodes[2])).has(Obstacle::ShortOfSpace) {
+        assert!(own_health(&api(&nodes[2])).why_unhealthy().is_some());
+        clock::sleep(&RealClock, Duration::from_millis(20)).await;
+    }
     until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
     // A full leader hands over, and refuses changes meanwhile.
     while nodes.iter().any(|node| node.raft().leadership().borrow().leader.is_none_or(|id| id == THIRD)) {
         clock::sleep(&RealClock, Duration::from_millis(20)).await;
     }
     nodes
+}
+
+#[test]
+fn a_member_is_not_healthy_before_it_has_measured_its_disk() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut setup = setup(dir.path(), 1, 1);
+        // It measures at its first tick.
+        setup.raft.tick = Duration::from_secs(10);
+        let node = Node::start(setup, environment(&net())).await.unwrap();
+        assert!(own_health(&api(&node)).has(Obstacle::Unmeasured));
+    });
 }
 
 #[test]

@@ -52,6 +52,10 @@ impl<S: StateMachine> Storage<S> {
         self.space.fitting_entry_bytes()
     }
 
+    pub(crate) const fn awaits_first_measurement(&self) -> bool {
+        self.space.awaits_first_measurement()
+    }
+
     pub(crate) fn measured_through(&self) -> Index {
         self.measured_through
     }

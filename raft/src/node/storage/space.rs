@@ -331,10 +331,14 @@ impl SpaceWatch {
         self.ticks_left = 0;
     }
 
+    /// Without a low limit, nothing is ever measured.
+    pub(super) const fn awaits_first_measurement(&self) -> bool {
+        self.options.low_bytes > 0 && !self.has_measured
+    }
+
     pub(super) fn window(&self) -> Window {
         if self.free_bytes.is_none() {
-            let awaits_measurement = self.options.low_bytes > 0 && !self.has_measured;
-            return if awaits_measurement { Window::Paused } else { Window::Unlimited };
+            return if self.awaits_first_measurement() { Window::Paused } else { Window::Unlimited };
         }
         let is_newly_low =
             self.is_low() && self.low_ticks < PAUSED_CHECKS.saturating_mul(self.options.check_ticks);
