@@ -170,11 +170,33 @@ impl Raft {
         id == self.shared.id() || leader.progress.get(&id).is_some_and(lately)
     }
 
+    /// A command may be too large for this leader's disk, although that is above the low limit. If a quorum without the leader
+    /// `has_room`, transfers the leadership to one of its voters, and returns that one.
+    #[cfg(feature = "node")]
+    pub(crate) fn transfer_for_room(&mut self, has_room: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        let own = self.shared.id();
+        let Role::Leader(leader) = &self.role else { return None };
+        if leader.ticks_until_space_transfer > 0 || !self.has_ample_quorum(|id| id != own && has_room(id)) {
+            return None;
+        }
+        let to = self.best_successor(leader, |id, it| has_room(id) && it.space == Space::Ample)?;
+        let pause = self.space_transfer_pause_ticks();
+        if let Role::Leader(leader) = &mut self.role {
+            leader.ticks_until_space_transfer = pause;
+        }
+        self.transfer_leader(Some(to)).ok()
+    }
+
+    /// All commands wait during a transfer, so one that has failed is not repeated at once.
+    const fn space_transfer_pause_ticks(&self) -> u32 {
+        self.shared.config.election_timeout_ticks.saturating_mul(4)
+    }
+
     /// On each tick, a leader that is low on space transfers the leadership to a voter with more. If that fails, it
     /// continues to lead and tries again later.
     pub(super) fn tick_space(&mut self) {
         let is_ample = self.shared.space == Space::Ample;
-        let pause = self.shared.config.election_timeout_ticks.saturating_mul(4);
+        let pause = self.space_transfer_pause_ticks();
         let Role::Leader(leader) = &mut self.role else { return };
         leader.ticks_until_space_transfer = leader.ticks_until_space_transfer.saturating_sub(1);
         if is_ample || leader.transfer.is_some() || leader.ticks_until_space_transfer > 0 {
@@ -183,7 +205,7 @@ impl Raft {
         leader.ticks_until_space_transfer = pause;
         let Role::Leader(leader) = &self.role else { return };
         let having =
-            |space| self.best_successor(leader, |it: &Progress| it.space == space && it.acked_round > 0);
+            |space| self.best_successor(leader, |_, it: &Progress| it.space == space && it.acked_round > 0);
         // A leader below the critical limit admits no delete, so even a voter with little space is better.
         let to = match having(Space::Ample) {
             None if self.shared.space == Space::Critical => having(Space::Low),

@@ -47,7 +47,7 @@ impl Raft {
                 return Err(Reason::NotVoter(id));
             }
             Some(id) => id,
-            None => self.best_successor(leader, |_| true).ok_or(Reason::NoSuccessor)?,
+            None => self.best_successor(leader, |_, _| true).ok_or(Reason::NoSuccessor)?,
         };
         if let Role::Leader(leader) = &mut self.role {
             leader.transfer = Some(Transfer { to, ticks: 0, is_asked: false, is_for_priority: false });
@@ -55,6 +55,13 @@ impl Raft {
         self.shared.tell(Event::TransferBegan { to });
         self.advance_transfer();
         Ok(to)
+    }
+
+    /// The member to which this leader is handing over.
+    #[cfg(feature = "node")]
+    pub(crate) fn transfer_target(&self) -> Option<NodeId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        leader.transfer.map(|transfer| transfer.to)
     }
 
     /// Whether this node leads, and has asked nobody to take over in its term.
@@ -70,13 +77,13 @@ impl Raft {
     pub(super) fn best_successor(
         &self,
         leader: &Leader,
-        is_suitable: impl Fn(&Progress) -> bool,
+        is_suitable: impl Fn(NodeId, &Progress) -> bool,
     ) -> Option<NodeId> {
         let timeout_ticks = self.shared.config.election_timeout_ticks;
         let voters = self.shared.configurations.current().voters.iter();
         let followers = voters.filter_map(|id| leader.progress.get(id).map(|progress| (*id, progress)));
-        let able = followers.filter(|(_, progress)| {
-            progress.silent_ticks < timeout_ticks && !progress.state_behind && is_suitable(progress)
+        let able = followers.filter(|(id, progress)| {
+            progress.silent_ticks < timeout_ticks && !progress.state_behind && is_suitable(*id, progress)
         });
         let rank = |(id, progress): &(NodeId, &Progress)| {
             let has_space = progress.space == Space::Ample;
@@ -180,7 +187,7 @@ impl Raft {
             return;
         }
         let Role::Leader(leader) = &self.role else { return };
-        let faster = self.best_successor(leader, |progress| self.is_faster(leader, progress));
+        let faster = self.best_successor(leader, |_, progress| self.is_faster(leader, progress));
         if self.on_transfer_leader(faster).is_err() {
             self.become_follower(self.shared.term(), None);
         }

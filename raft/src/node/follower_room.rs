@@ -233,13 +233,14 @@ impl FollowerRooms {
         are_needed.then_some(lacking)
     }
 
+    /// Whether this follower would admit a write of this size if it led.
+    pub(super) fn has_window_for(&self, id: NodeId, bytes: u64) -> bool {
+        self.reports.get(&id).is_none_or(|report| report.window_bytes >= bytes)
+    }
+
     /// The largest window that a quorum has, whether its space is ample or not. `None` unless this node leads and a quorum answers.
     pub(super) fn quorum_disk_bytes(&self, raft: &Raft) -> Option<u64> {
-        let has_quorum = |bytes: &u64| {
-            raft.has_answering_quorum(|id| {
-                self.reports.get(&id).is_none_or(|report| report.window_bytes >= *bytes)
-            })
-        };
+        let has_quorum = |bytes: &u64| raft.has_answering_quorum(|id| self.has_window_for(id, *bytes));
         let candidates = self.reports.values().map(|report| report.window_bytes).chain([u64::MAX]);
         candidates.filter(has_quorum).max().map(|bytes| bytes.saturating_mul(DISK_BYTES_PER_BYTE))
     }

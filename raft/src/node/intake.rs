@@ -119,8 +119,9 @@ impl<S: StateMachine> EventLoop<S> {
             let bytes = proposal.bytes();
             let is_too_large = proposal.exceeds(window);
             let Proposal { command, rewrite_disk_bytes, is_compaction, waiter, .. } = proposal;
-            let proposed = match self.refusal(growth, rewrite_disk_bytes, is_too_large) {
+            let proposed = match self.refusal(growth, rewrite_disk_bytes) {
                 Some(reason) => Err(reason),
+                None if is_too_large => Err(self.refuse_large_write(bytes)),
                 None if is_compaction && self.storage.has_room_for_compaction() => {
                     self.raft.propose_despite_space(command)
                 }
@@ -144,8 +145,8 @@ impl<S: StateMachine> EventLoop<S> {
         }
     }
 
-    /// Why a proposal that has waited for its turn does not go to the core. `is_too_large`: it fits into no write window.
-    fn refusal(&self, growth: Growth, rewrite_disk_bytes: u64, is_too_large: bool) -> Option<Reason> {
+    /// Why a proposal that has waited for its turn does not go to the core.
+    fn refusal(&self, growth: Growth, rewrite_disk_bytes: u64) -> Option<Reason> {
         if self.is_fenced() {
             return Some(Reason::NotLeader { leader: None });
         }
@@ -154,10 +155,20 @@ impl<S: StateMachine> EventLoop<S> {
         {
             return Some(reason);
         }
-        if let Some(reason) = self.rooms.refusal(&self.raft, &self.log_sizes, rewrite_disk_bytes) {
-            return Some(reason);
+        self.rooms.refusal(&self.raft, &self.log_sizes, rewrite_disk_bytes)
+    }
+
+    /// A write of this size fits into no window of this node. Which member leads must not decide what the cluster can store, so
+    /// the leader hands over if the others have the room. The client then tries there.
+    fn refuse_large_write(&mut self, bytes: u64) -> Reason {
+        let no_space = Reason::NoSpace { growth: Growth::Grows, full: [self.options.core.id].into() };
+        if crate::mutant!("small-leader-refuses-write") {
+            return no_space;
         }
-        is_too_large.then(|| Reason::NoSpace { growth, full: [self.options.core.id].into() })
+        if let Some(to) = self.raft.transfer_for_room(&|id| self.rooms.has_window_for(id, bytes)) {
+            tracing::warn!(%to, bytes, "transferring the leadership to a member that has the disk space for a write");
+        }
+        self.raft.transfer_target().map_or(no_space, |to| Reason::Transferring { to })
     }
 
     /// Notes whether the followers have room again, and returns the window for the next proposal.

@@ -10,7 +10,7 @@ use etcd::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
-use raft::core::{Index, MachineState, Reason};
+use raft::core::{Index, MachineState, NodeId, Reason};
 use raft::disk::Disk;
 
 use super::HarshSteps;
@@ -39,6 +39,8 @@ const DISK_PER_LOW_LIMIT: u64 = 9;
 const SMALL_DISK_PER_LOW_LIMIT: u64 = 3;
 /// How many of 1,000 runs have such a member, on top of [`CHECKED_PER_MILLE`].
 const SMALL_MEMBER_PER_MILLE: u32 = 80;
+/// In how many of 1,000 such runs it first leads.
+const SMALL_LEADER_PER_MILLE: u32 = 200;
 /// In how many of 1,000 such runs it loses power while it discards its state, and about how many disk calls that takes.
 const INTERRUPTED_PER_MILLE: u32 = 600;
 const DISCARD_CALLS: u64 = 30;
@@ -296,6 +298,9 @@ impl Filling<'_> {
             // The disks stand for small ones, so the members must know their size before the first burst.
             self.pause(2 * SECOND).await?;
         }
+        if self.variant.is_none() {
+            self.write_large_value_under_small_leader(low_bytes).await?;
+        }
         if self.variant == Some(Variant::Rewrites) {
             self.rewrite_values(3 * low_bytes).await?;
         }
@@ -354,6 +359,30 @@ impl Filling<'_> {
             self.steps.idle_session_frees_responses().await?;
         }
         Ok(())
+    }
+
+    /// In some runs, the member with the small disk leads, and gets a write that only the others have room for.
+    async fn write_large_value_under_small_leader(&self, low_bytes: u64) -> Result<(), Failure> {
+        let is_drawn =
+            Random::stream(self.steps.context.seed, "a small leader").chance(SMALL_LEADER_PER_MILLE);
+        let (Some(small), true) = (self.small_member, is_drawn) else { return Ok(()) };
+        // The members must know the size of their disks first.
+        self.pause(2 * SECOND).await?;
+        for node in self.members.iter().filter(|node| **node != small) {
+            let Some(view) = self.steps.cluster.view(*node) else { return Ok(()) };
+            // The cleanup reserve of a large state may have taken the room.
+            if view.raft().status().await.and_then(|status| status.free_bytes) < Some(6 * low_bytes) {
+                return Ok(());
+            }
+        }
+        let _ = self.client.transfer_leader(Some(NodeId(small.into()))).await;
+        let value = self.value(low_bytes as usize / 3);
+        self.steps.note(&format!("n{small} is asked to lead, and gets a value of {} bytes", value.len()));
+        let attempt = async || match self.client.put(format!("{PREFIX}large"), value.clone()).await {
+            Err(error) if is_no_space(&error) => Err(error),
+            _ => Ok(()),
+        };
+        self.repeat("a write that fits on a majority is stored", attempt).await
     }
 
     fn has_larger_leader(&self) -> bool {
