@@ -200,16 +200,19 @@ impl ClusterHealth {
         (loses_current_state || loses_intact_values || loses_both) && !raft::mutant!("remove-last-intact")
     }
 
-    /// Members of 0.3.0 never report, so a missing report alone refuses nothing. But once a voter has one of the `obstacles`, one
-    /// without a report may have it too.
+    /// A voter without a report may be intact if it goes, and may be affected if it stays. But members of 0.3.0 never report, so the
+    /// latter counts only once some voter is known to have one of the `obstacles`.
     fn loses_last_voter_without(&self, obstacles: &[Obstacle], dry_run: &DryRun) -> bool {
+        let before = &dry_run.before.voters;
+        let after = &dry_run.after.voters;
         let is_affected = |health: &Health| obstacles.iter().any(|obstacle| health.has(*obstacle));
-        let before = || dry_run.before.voters.iter().filter_map(|id| self.members.get(id));
-        let needs_report = before().any(is_affected) && !raft::mutant!("remove-beside-unreported");
+        let needs_report = before.iter().filter_map(|id| self.members.get(id)).any(is_affected)
+            && !raft::mutant!("remove-beside-unreported");
         let can_stand_in =
             |health: &Health| !(is_affected(health) || (needs_report && health.has(Obstacle::Unknown)));
-        let mut after = dry_run.after.voters.iter().filter_map(|id| self.members.get(id));
-        before().any(can_stand_in) && !after.any(can_stand_in)
+        let mut leaving = before.difference(after).filter_map(|id| self.members.get(id));
+        let mut staying = after.iter().filter_map(|id| self.members.get(id));
+        leaving.any(|health| !is_affected(health)) && !staying.any(can_stand_in)
     }
 
     /// Why a membership change should not be made now, if it must keep the `required` writes working. Only the members in `confirmed`
@@ -425,6 +428,11 @@ mod tests {
         health.members.insert(NodeId(2), Obstacle::Unknown.into());
         let is_refused = |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
         assert_eq!([2, 3].map(is_refused), [false, true]);
+
+        // It may be the last intact one itself.
+        health.members.insert(NodeId(3), Obstacle::ValuesDamaged.into());
+        let is_refused = |id| health.predict(&configuration, &[Change::Remove(NodeId(id))]).danger.is_some();
+        assert_eq!([2, 3].map(is_refused), [true, false]);
     }
 
     #[test]

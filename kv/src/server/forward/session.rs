@@ -11,7 +11,7 @@ use crate::client::{ClientError, ClientReason, Done};
 use crate::command::{Caller, CommandBody, Operation, Refusal, Response, Revision};
 use crate::server::local::{REQUEST_TIMEOUT, timed_out};
 use crate::state_machine::cost::returns_pairs;
-use crate::wire::{Reply, RequestBody};
+use crate::wire::{Reply, RequestBody, ServerReason};
 
 use super::{Forwarder, Request, wrong_answer};
 
@@ -95,11 +95,29 @@ impl Forwarder {
                 if is_no_space(&reason) && !raft::mutant!("compaction-needs-session") => {}
             result => return result,
         }
+        // Full disks admit only a compaction that discards something. Any other one must not be told that the way out is closed.
+        if let Some(refusal) =
+            self.why_no_compaction(revision).await.map_err(|reason| self.local.error(reason))?
+        {
+            return Err(ClientReason::Refused(refusal).into());
+        }
         let command = CommandBody::Operate { caller, stamp: None, operation };
         let Reply::Command(response) = self.call(RequestBody::Propose(command)).await? else {
             return Err(wrong_answer());
         };
         result_in_session(response, "the leader", false)
+    }
+
+    /// What the state machine would answer, if the history cannot be compacted to this revision.
+    async fn why_no_compaction(&self, requested: Revision) -> Result<Option<Refusal>, ServerReason> {
+        let node = self.local.ready()?;
+        self.local.in_time(REQUEST_TIMEOUT, node.catch_up()).await??;
+        let compacted = node.reader.compacted();
+        if requested <= compacted {
+            return Ok(Some(Refusal::AlreadyCompacted { requested, compacted }));
+        }
+        let newest = node.reader.revision();
+        Ok((requested > newest).then_some(Refusal::RevisionInFuture { requested, newest }))
     }
 
     /// Sends an operation again that was not done for lack of disk space. Perhaps only its response did not fit, and without a

@@ -203,6 +203,20 @@ impl Service {
         }
     }
 
+    /// The target of a transfer that names none. `None` leaves the choice to the core, which knows only a part of a member's health.
+    pub(super) async fn choose_successor(&self) -> Result<Option<NodeId>, ServerReason> {
+        let NodeReport { mut peers, voters, .. } = self.report().await;
+        peers.retain(|peer| peer.answers && voters.contains(&peer.id));
+        peers.sort_by_key(|peer| Reverse(peer.matched));
+        let checks = join_all(peers.iter().map(|peer| self.check_successor(NodeId(peer.id)))).await;
+        let fit = checks.iter().position(Result::is_ok).map(|at| NodeId(peers[at].id));
+        match (checks.into_iter().find_map(Result::err), fit) {
+            (None, _) => Ok(None),
+            (Some(_), Some(fit)) => Ok(Some(fit)),
+            (Some(refusal), None) => Err(refusal),
+        }
+    }
+
     async fn why_no_successor(&self, member: NodeId) -> Option<Obstacle> {
         // Without a report, the transfer itself shows whether the member is there.
         let answer = Answer::decode(&self.survey_one(member, OBSTACLES).await.ok()?);

@@ -241,15 +241,10 @@ impl Service {
     }
 
     async fn transfer(&self, to: Option<NodeId>) -> Outcome {
-        if let Some(to) = to {
-            self.check_successor(to).await?;
-        } else {
-            // A new leader learns of full disks only from the answers to its first heartbeat, and a read waits for those. If the
-            // read fails, the transfer may be just what helps.
-            let node = self.local.ready()?;
-            let _ =
-                raft::clock::timeout(&*self.local.clock, node.election_timeout, node.raft.read_index()).await;
-        }
+        let to = match to {
+            Some(to) => self.check_successor(to).await.map(|()| Some(to))?,
+            None => self.choose_successor().await?,
+        };
         let leader = self.local.ready()?.raft.transfer_leadership(to).await;
         leader.map(Reply::Leader).map_err(|error| error.map(ServerReason::Raft))
     }

@@ -111,7 +111,15 @@ fn the_leadership_is_not_transferred_to_a_full_voter() {
         let api = api(&nodes[0]);
         let refused = api.cluster().transfer_leader(Some(THIRD)).await.unwrap_err().to_string();
         assert!(refused.contains("member 3 cannot lead: it has too little disk space"), "{refused}");
-        assert_ne!(api.cluster().transfer_leader(None).await.unwrap(), THIRD);
+        let leader = api.cluster().transfer_leader(None).await.unwrap();
+        assert_ne!(leader, THIRD);
+
+        // It is not chosen for lack of another one either.
+        let mut nodes = nodes;
+        nodes.remove(usize::from(leader == NodeId(1))).shutdown().await;
+        until_cluster_says(&nodes[0], "2 answer, 1 is healthy: none may fail").await;
+        let refused = self::api(&nodes[0]).cluster().transfer_leader(None).await.unwrap_err().to_string();
+        assert!(refused.contains("member 3 cannot lead"), "{refused}");
     });
 }
 
