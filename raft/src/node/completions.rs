@@ -115,7 +115,7 @@ impl<S: StateMachine> EventLoop<S> {
         if let Some(observer) = &self.options.observer {
             observer.applied(last);
         }
-        self.raft.release_log(self.options.retain_log_bytes);
+        self.raft.release_log(self.options.retained_bytes());
     }
 
     /// The start of the log on disk may have moved. Tells the core, so that it does not ask for removed entries.

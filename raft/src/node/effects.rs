@@ -94,7 +94,7 @@ impl<S: StateMachine> EventLoop<S> {
         let is_loading = self.storage.durable(finished);
         if is_loading || self.raft.log_bytes() > self.options.core.log_bytes_max {
             // The log grows while nothing is applied.
-            self.raft.release_log(self.options.retain_log_bytes);
+            self.raft.release_log(self.options.retained_bytes());
         }
     }
 

@@ -124,7 +124,7 @@ pub struct NodeOptions {
     /// How much of the durable log is verified per second; 0 turns this off, and every start then verifies all of it.
     pub scrub_bytes_per_second: u64,
     /// How much of the applied log stays in memory for followers that are behind. Followers that are further behind get
-    /// entries from disk.
+    /// entries from disk. If this is not below the core's `log_bytes_max`, half of that is used.
     pub retain_log_bytes: u64,
     /// How much of the applied log always stays on disk, because any member may lead next, and others may be behind.
     pub keep_log_bytes: u64,
@@ -144,6 +144,12 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
+    /// Applied entries that fill the whole log in memory would leave no room for a proposal, for ever.
+    pub(crate) const fn retained_bytes(&self) -> u64 {
+        let log_bytes_max = self.core.log_bytes_max;
+        if self.retain_log_bytes < log_bytes_max { self.retain_log_bytes } else { log_bytes_max / 2 }
+    }
+
     /// The addresses that override those in the cluster's configuration.
     #[must_use]
     pub fn addresses(&self) -> BTreeMap<NodeId, String> {

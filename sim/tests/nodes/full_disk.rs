@@ -157,6 +157,18 @@ fn a_write_that_may_not_fit_is_refused_while_smaller_ones_go_on() {
 }
 
 #[test]
+fn retained_entries_never_fill_the_log_in_memory() {
+    let mut options = options();
+    options.retain_log_bytes = u64::MAX;
+    options.core.log_bytes_max = 4 * KIB;
+    with_node(&SimDisk::new(1), options, async |node| {
+        for number in 0..200 {
+            propose(node, number, Growth::Grows).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn the_log_waits_if_another_program_takes_the_last_bytes() {
     let disk = SimDisk::new(1);
     let mut options = with_space(16 * KIB, 0);

@@ -169,7 +169,7 @@ pub(super) fn open_storage<S: StateMachine>(
     let witnessed = outdated::refuse_older_copy(&**disk, &options.data_dir, wal_identity, applied.last)
         .map_err(|error| blame_foreign_store(disk, &options.data_dir, &applied, error))?;
     let open_log = |stored, may_lose: bool| {
-        let retain = Retain { applied: Index(u64::MAX), bytes: options.retain_log_bytes, stored };
+        let retain = Retain { applied: Index(u64::MAX), bytes: options.retained_bytes(), stored };
         Wal::open_witnessed(
             Arc::clone(disk),
             &logs,
