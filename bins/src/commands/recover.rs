@@ -140,6 +140,11 @@ pub(crate) async fn recover(args: &RecoverArgs, as_json: bool) -> Result<ExitCod
     if !as_json {
         print(text(&plan).as_bytes())?;
     }
+    if let Some(link) = datadir::linked_folder(&RealDisk, chosen_dir(&plan))
+        && !args.apply
+    {
+        eprintln!("{} is a symbolic link; before --apply, replace it by a copy of its files", link.display());
+    }
     let mut cluster = None;
     if args.apply {
         let (mut seed, dir) = ([0; 8], chosen_dir(&plan));

@@ -7,9 +7,7 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
-use raft::supervisor::decide::{
-    BackupOrigin, BootstrapIntent, is_restore_outdated, may_start_without_list, needs_list_for_first_start,
-};
+use raft::supervisor::decide::{BackupOrigin, BootstrapIntent, is_restore_outdated, may_start_without_list};
 use raft::supervisor::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 
 use super::backups::{Named, newest_of_any_cluster};
@@ -40,7 +38,7 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
     };
     let members = match config.name {
         _ if config.self_healing => Members::SelfHealing(self_healing(args, config, recover.is_some())?),
-        Some(_) => by_address(args, config)?,
+        Some(_) => Members::ByAddress,
         None => Members::ById,
     };
     Ok(Intent {
@@ -50,14 +48,6 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         left_out: args.etcd.left_out.clone(),
         recover,
     })
-}
-
-fn by_address(args: &ServeArgs, config: &NodeConfig) -> Result<Members, Failure> {
-    let identity = raft::identity::load(&RealDisk, &config.data_dir).ok().flatten();
-    if identity.as_ref().is_some_and(needs_list_for_first_start) {
-        args.etcd.listed()?;
-    }
-    Ok(Members::ByAddress)
 }
 
 fn self_healing(

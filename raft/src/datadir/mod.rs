@@ -5,6 +5,7 @@
 //! - [`replace`] changes a small file so that a crash leaves either the old or the new one.
 //! - [`remove`] is the only code that removes files. Its caller says what has their data now.
 
+pub(crate) mod former_peers;
 mod full_disk;
 mod halt_marker;
 mod names;

@@ -131,6 +131,8 @@ names! {
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
     /// The next `members`, while it is written.
     RESTORED_MEMBERS_STAGED = "members.tmp", "restore/{}", "recovery", Temporary;
+    /// The other members' addresses before a recovery, one on each line. Its first start looks there for their majority.
+    FORMER_PEERS = "former-peers", "restore/{}", "recovery", Record;
     /// The values of a backup in format 1, while they are sorted.
     RESTORED_VALUES = "values.tmp", "restore/{}", "recovery", Temporary;
     /// A new value file of a restored state, until its snapshot has it.

@@ -167,6 +167,12 @@ async fn check_founders(
 ) -> Result<LoneVerdict, PrepareError> {
     let disk = found.state;
     let is_forced = found.is_forced_to_bootstrap(intent.recover);
+    if intent.recover.is_some() && found.is_bootstrap_given_up() {
+        tracing::warn!(
+            "--force-new-cluster is ignored, because it was refused {} times. To try again, start once without it",
+            decide::REFUSALS_MAX
+        );
+    }
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
@@ -177,13 +183,15 @@ async fn check_founders(
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
     refuse_beside_left_out(intent, left_out, is_forced_alone, found, recoverer).await?;
     if verdict == LoneVerdict::Refused {
+        if is_forced {
+            recoverer.record_refusal(found, intent.recover).await?;
+        }
         if order == Some(LoneOrder::OnlyFounder) {
             return Err(PrepareError::NotAlone);
         }
         tracing::warn!(
             "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works, or a node rejects its TLS settings"
         );
-        recoverer.record_refused_bootstrap(found).await?;
     }
     Ok(verdict)
 }
@@ -193,14 +201,14 @@ async fn refuse_beside_left_out(
     intent: &Intent,
     left_out: ProbeRound,
     is_forced_alone: bool,
-    found: &Inspection,
+    found: &mut Inspection,
     recoverer: &Recoverer,
 ) -> Result<(), PrepareError> {
     let forbids = |peer: &decide::ProbedPeer| {
         intent.left_out.forbids_bootstrap(peer, is_forced_alone, found.was_refused())
     };
     if let Some(peer) = left_out.peers().into_iter().find(forbids) {
-        recoverer.record_refusal(found).await?;
+        recoverer.record_refusal(found, intent.recover).await?;
         return Err(PrepareError::ClusterExists { address: peer.address });
     }
     match left_out.rejections.into_iter().next() {

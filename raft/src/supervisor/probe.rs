@@ -16,6 +16,7 @@ use super::{PANICKED, Supervisor, at};
 use crate::address::overlap;
 use crate::blocking::run_on;
 use crate::clock::{self, BoxFuture};
+use crate::datadir::former_peers;
 use crate::formation::ProbeRound;
 use crate::identity::Identity;
 use crate::lineage;
@@ -48,6 +49,8 @@ impl Supervisor {
                 timeout = member.is_ordinary_restart().then_some(RESTART_TIMEOUT);
             }
             also.retain(|address| !list.values().any(|listed| overlap(listed, address)));
+            let former_peers = self.former_peers(&own).await?;
+            also.extend(former_peers.iter().cloned());
             let addresses: BTreeSet<&String> =
                 list.values().chain(&also).filter(|it| *it != self.own_address(&list)).collect();
             let round = self.probe(&addresses, &list, identity.as_ref(), timeout).await;
@@ -60,6 +63,10 @@ impl Supervisor {
                 && !matches!(phase, Phase::Running { .. })
             {
                 for peer in &mut peers {
+                    // At a former address, the old cluster counts under any name.
+                    let is_ancestor =
+                        peer.cluster.is_some_and(|its| lineage::supersedes(member.cluster, its));
+                    peer.has_listed_name |= is_ancestor && former_peers.contains(&peer.address);
                     self.compare_logs(member, peer).await?;
                 }
                 self.count_voters(member, &peers, &list).await;
@@ -79,6 +86,18 @@ impl Supervisor {
             view.is_list_foreign = phase == Phase::Starting && is_foreign_at_start(&view, &self.advertised);
             Ok(view)
         })
+    }
+
+    /// Where the other members were before a recovery, if this is its first start.
+    async fn former_peers(&self, own: &LocalState) -> Result<Vec<String>, StartError> {
+        match own {
+            LocalState::Member(member)
+                if member.is_unstarted_recovery() && !crate::mutant!("former-peers-unprobed") =>
+            {
+                self.on_disk(|disk, dir| former_peers::load(disk, dir).map_err(at(dir))).await
+            }
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn own_address<'a>(&self, list: &'a List) -> &'a str {

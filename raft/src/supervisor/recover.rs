@@ -73,7 +73,11 @@ impl Inspection {
     }
 
     pub(super) const fn was_refused(&self) -> bool {
-        matches!(self.marker, Some(RecoveryMarker::Refused { .. }))
+        matches!(self.marker, Some(RecoveryMarker::Refused { .. } | RecoveryMarker::NotAlone { .. }))
+    }
+
+    pub(super) fn is_bootstrap_given_up(&self) -> bool {
+        !self.state.is_member() && decide::is_bootstrap_given_up(self.marker)
     }
 
     pub(super) fn would_attempt(&self, request: RecoveryRequest) -> bool {
@@ -150,15 +154,7 @@ impl Recoverer {
                 );
                 next_marker = None;
             }
-            (Verdict::UsedUp, None) => {
-                if decide::is_bootstrap_given_up(marker) {
-                    tracing::warn!(
-                        "{flag} is ignored from now on, because it was refused {} times. To try again, start once without it",
-                        decide::REFUSALS_MAX
-                    );
-                }
-                next_marker = marker;
-            }
+            (Verdict::UsedUp, None) => next_marker = marker,
             (Verdict::UsedUp, Some(_)) => {
                 tracing::warn!(
                     "{flag} is ignored, because the last start was told to recover too; remove it. To recover again, start once without it, or run \
@@ -324,14 +320,13 @@ impl Recoverer {
         Ok(is_alone)
     }
 
-    /// Records that a restored member was refused beside a cluster. The first start that passes removes the marker.
-    pub(super) async fn record_refusal(&self, found: &Inspection) -> Result<(), PrepareError> {
-        self.change_marker(found.marker, Some(RecoveryMarker::Refused { times: 1 })).await
-    }
-
-    /// Records that a forced member with a backup may not begin alone.
-    pub(super) async fn record_refused_bootstrap(&self, found: &mut Inspection) -> Result<(), PrepareError> {
-        let refused = Some(decide::after_refused_bootstrap(found.marker));
+    /// Records that a restored member was refused beside a cluster. The first start that passes without the `request` removes the marker.
+    pub(super) async fn record_refusal(
+        &self,
+        found: &mut Inspection,
+        request: Option<RecoveryRequest>,
+    ) -> Result<(), PrepareError> {
+        let refused = Some(decide::after_refused_bootstrap(request, found.marker));
         self.change_marker(found.marker, refused).await?;
         found.marker = refused;
         Ok(())

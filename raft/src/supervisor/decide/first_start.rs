@@ -230,13 +230,6 @@ pub fn may_start_without_list(identity: Option<&Identity>, is_told_to_recover: b
     !was_only_founder && !is_told_to_recover
 }
 
-/// Without self-healing, a member with data needs no list, which may be out of date. But a recovered one must look for its old
-/// majority before its first start, and would probe nobody if a faulty list counted as empty.
-#[must_use]
-pub fn needs_list_for_first_start(identity: &Identity) -> bool {
-    !identity.log_created && has_begun_alone(identity)
-}
-
 /// Without self-healing, an ordinary restart looks for no other cluster. But a member that has never run, was recovered, or has halted, could
 /// be one side of a split brain.
 pub(crate) fn probes_before_manual_start(identity: &Identity, has_halted: bool) -> bool {
@@ -345,20 +338,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn without_self_healing_only_the_first_start_of_a_recovered_member_needs_its_list() {
-        use crate::core::{LogId, Member, NodeId};
-        let needs_list = |is_recovered: bool, log_created| {
-            let origin =
-                is_recovered.then_some(crate::snapshot::Origin { last: LogId::ZERO, bytes: 0, checksum: 0 });
-            let members = [(NodeId(1), Member::default())].into();
-            let cluster = Some(crate::identity::ClusterRecord { cluster: 7, members, origin });
-            needs_list_for_first_start(&Identity { member: NodeId(1), incarnation: 1, cluster, log_created })
-        };
-        assert!(needs_list(true, false));
-        assert!(!needs_list(true, true) && !needs_list(false, false));
     }
 
     #[test]

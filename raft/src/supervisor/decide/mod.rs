@@ -65,10 +65,7 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{
-    BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list,
-    needs_list_for_first_start,
-};
+pub use first_start::{BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
     is_told_to_be_alone, lone_order, lone_start, manual_start, probes_before_manual_start, without_restorer,

@@ -85,12 +85,19 @@ pub(crate) fn is_forced_to_bootstrap(
 
 /// A forced member with a backup does not begin beside its old cluster, and usually ends. systemd would repeat that start until the
 /// old cluster happens to be silent, so these refusals are counted too.
-pub(crate) fn after_refused_bootstrap(marker: Option<RecoveryMarker>) -> RecoveryMarker {
+pub(crate) fn after_refused_bootstrap(
+    request: Option<RecoveryRequest>,
+    marker: Option<RecoveryMarker>,
+) -> RecoveryMarker {
+    if request != Some(RecoveryRequest::Forced) {
+        // The operator may still decide to force it.
+        return RecoveryMarker::Refused { times: 1 };
+    }
     let before = match marker {
         Some(RecoveryMarker::NotAlone { times }) => times,
         _ => 0,
     };
-    RecoveryMarker::NotAlone { times: before + 1 }
+    RecoveryMarker::NotAlone { times: REFUSALS_MAX.min(before + 1) }
 }
 
 /// Whether the flag is ignored after [such refusals](after_refused_bootstrap).
@@ -150,12 +157,13 @@ mod tests {
         let mut attempts = 0;
         while attempts < 9 && is_forced_to_bootstrap(Some(RecoveryRequest::Forced), false, marker) {
             attempts += 1;
-            marker = Some(after_refused_bootstrap(marker));
+            marker = Some(after_refused_bootstrap(Some(RecoveryRequest::Forced), marker));
             for cluster in [None, Some(7)] {
                 assert_eq!(judge_request(RecoveryRequest::Forced, cluster, marker), Verdict::UsedUp);
             }
         }
         assert_eq!(attempts, REFUSALS_MAX);
+        assert!(!is_bootstrap_given_up(Some(after_refused_bootstrap(None, marker))), "a start without it");
     }
 
     #[test]

@@ -150,6 +150,11 @@ impl MemberState {
         Some(if addresses.is_empty() { Halt::ForGood } else { Halt::Until(addresses) })
     }
 
+    /// Whether a recovery has made it the only member of a new cluster, in which it has yet to run.
+    pub(crate) const fn is_unstarted_recovery(&self) -> bool {
+        self.parent.is_some() && self.has_founded_alone && !self.has_run
+    }
+
     /// Whether it may start without waiting for slow answers. The member that has recovered a cluster may not: as soon as it runs, it
     /// stops the members of the old one.
     pub(crate) fn is_ordinary_restart(&self) -> bool {

@@ -99,8 +99,8 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
 /// The old majority may have returned between a recovery and its first start. With a wrong certificate, this member would not see that.
 fn unchecked_recovery(own: &MemberState, view: &View) -> Option<Objection> {
     let (address, error) = view.rejections.first_key_value()?;
-    let is_first_start = own.parent.is_some() && own.has_founded_alone && !own.has_run;
-    is_first_start.then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
+    own.is_unstarted_recovery()
+        .then(|| Objection::Unidentified { address: address.clone(), error: error.clone() })
 }
 
 /// Only a committed configuration removes a member. Silence proves nothing: the others may be gone, with their copies of its writes.

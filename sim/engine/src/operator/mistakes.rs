@@ -8,6 +8,7 @@ use raft::supervisor::decide::Bootstrap;
 use super::ledger::{Keys, NOTHING_DISCARDED, ONE_CLUSTER};
 use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::plan::race::Rival;
+use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, RIVAL_NS_MAX, SECOND, SideRace, WATCH_NS};
 
@@ -175,6 +176,11 @@ impl<S: Service> Operator<'_, S> {
             self.stop_all();
         }
         self.recover(&[chosen])?;
+        let whole_list = self.pods.configure(chosen, |it| it.list.clone());
+        if !all_stop && Random::stream(self.context.seed, "a recovered member's list").chance(300) {
+            self.pods.note(&format!("the list of p{chosen} has only itself"));
+            self.pods.configure(chosen, |it| it.list = pods::list_of_only(chosen));
+        }
         self.pods.start(chosen);
         if all_stop && !may_lack {
             self.wait("a recovered member starts", || self.pods.raft(chosen).is_some()).await?;
@@ -191,6 +197,7 @@ impl<S: Service> Operator<'_, S> {
             self.pass(PATIENCE_NS).await?;
             self.expect_undisturbed(others)?;
         }
+        self.pods.configure(chosen, |it| it.list = whole_list);
         self.decide().await
     }
 
