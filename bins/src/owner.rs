@@ -46,6 +46,7 @@ pub(crate) fn expect_readable(dir: &Path) -> Result<(), Failure> {
         datadir::HISTORY,
         datadir::HISTORY_COPY,
         datadir::IDENTITY,
+        datadir::IDENTITY_COPY,
         datadir::BALLAST,
         datadir::FORCED,
         datadir::CONFLICT,
@@ -84,8 +85,16 @@ pub(crate) fn expect_writable(dir: &Path) -> Result<(), Failure> {
 /// Adds a file that this user may not use to the reason why a member has ended. One run as root leaves such files.
 pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
     // Nobody must be told to take over a directory that was only named by mistake.
-    if !dir.join(datadir::IDENTITY).exists() && !dir.join(datadir::RESTORE).exists() {
-        return failure;
+    match (dir.join(datadir::IDENTITY).try_exists(), dir.join(datadir::RESTORE).exists()) {
+        (Ok(true), _) | (_, true) => {}
+        (Err(error), false) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let user = geteuid().as_raw();
+            return Failure::NotDone(format!(
+                "{failure}. If this is the member's data directory, and this its user: chown -R {user} {}",
+                dir.display()
+            ));
+        }
+        _ => return failure,
     }
     match expect_readable(dir).and_then(|()| expect_writable(dir)) {
         Ok(()) => failure,
@@ -107,6 +116,18 @@ pub(crate) fn create_lock_for_owner(dir: &Path) {
     if let Ok(file) = open(dir.join(datadir::LOCK), flags, Mode::RUSR | Mode::WUSR) {
         // Other users than root may not do this, and need not.
         let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
+    }
+}
+
+/// A forced start that is refused leaves its marker. If root has tried that, the member must still be able to start.
+pub(crate) fn give_marker_to_owner(dir: &Path) {
+    let Ok(owner) = dir.join(datadir::IDENTITY).metadata() else { return };
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let Ok(marker) = open(dir.join(datadir::FORCED), flags, Mode::empty()).map(File::from) else { return };
+    // The owner must not get another file of root through a second name.
+    if marker.metadata().is_ok_and(|found| found.is_file() && found.nlink() == 1) {
+        // Other users than root may not do this, and need not.
+        let _ = fchown(&marker, Some(owner.uid()), Some(owner.gid()));
     }
 }
 

@@ -379,6 +379,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     };
     let ended = kv::internal::supervise(intent, &setup, &environment, &process, Box::pin(stop.wait())).await;
     process.flush_journal().await;
+    crate::owner::give_marker_to_owner(&config.data_dir);
     let outcome = match ended {
         Ok(reason) => outcome::exit_code(&reason, &config),
         Err(failure) => Err(outcome::explain(failure, &config)),

@@ -260,6 +260,8 @@ fn a_certificate_in_a_flag_drops_no_restriction_of_the_file() {
         assert!(!tls.ignore_names, "{flags}");
         assert_eq!((tls.cert, tls.ca, tls.allowed_names.len()), (Some(cert.into()), Some("/a".into()), 1));
     }
+    let flags = format!("--config {} {urls} --client-cert-auth=false", file.path().display());
+    assert!(config(&flags).unwrap().tls.clients.unwrap().ignore_names);
 }
 
 #[test]

@@ -148,6 +148,10 @@ impl TlsArgs {
                 files.cipher_suites.clone_from(&cipher_suites);
             }
         }
+        // This also overrides a configuration file.
+        if let (Some(false), Some(files)) = (self.client_cert_auth, &mut tls.clients) {
+            files.ignore_names = true;
+        }
         match (&self.peer_client_cert_file, &self.peer_client_key_file, &mut tls.peers) {
             (None, None, _) => {}
             (Some(cert), Some(key), Some(files)) => {

@@ -76,6 +76,10 @@ impl TableCopies {
         let path = self.fingerprints_path(number);
         let found = match self.read_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Fingerprints::default(),
+            Err(error) if raft::internal::is_caused_by_process(&error) => {
+                tracing::error!(file = %path.display(), "cannot read the fingerprints of a value file: {error}");
+                return Fingerprints::default();
+            }
             bytes => bytes.ok().and_then(|bytes| Fingerprints::decode(&bytes, &table.encode())),
         };
         if found.is_none() {
