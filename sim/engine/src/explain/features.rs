@@ -33,7 +33,8 @@ const FEATURES: [(&str, &[&str]); 5] = [
 ];
 
 /// The same for events of the trace, which have no topic, with words in their texts.
-const NOTES: [(&str, &[&str]); 14] = [
+const NOTES: [(&str, &[&str]); 15] = [
+    ("checkpoint", &["began a checkpoint", "wrote a checkpoint"]),
     (
         "lease",
         &[
@@ -163,7 +164,10 @@ fn by_keyword(before: Before<'_>, failure: &Failure, is_involved: impl Fn(&Recor
             before.last_varied(EVENTS_MAX, REPETITIONS_MAX, |it| has_topic(it, topics) && is_involved(it)),
         );
     }
-    for (_, words) in NOTES.iter().filter(|(word, _)| mentions(failure, word)) {
+    // The first line of a panic has only its place.
+    let panic_message = failure.detail.lines().nth(1).filter(|_| failure.rule == "panic").unwrap_or_default();
+    for (_, words) in NOTES.iter().filter(|(word, _)| mentions(failure, word) || panic_message.contains(word))
+    {
         let is_about = |it: &Record| words.iter().any(|word| it.text.contains(word));
         events.extend(before.last(EVENTS_MAX / 2, |it| {
             is_about(it) && (!matches!(it.source, Source::Node(_)) || is_involved(it))

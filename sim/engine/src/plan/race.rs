@@ -114,6 +114,11 @@ impl Rival {
         matches!(self, Self::Restart | Self::Shutdown)
     }
 
+    /// Whether a job that is held at `step` may never go on after this event.
+    pub fn ends_job_at(self, step: &str) -> bool {
+        self.ends_process() || (self == Self::Users && checks_each_part(step))
+    }
+
     /// Why this event cannot complete while a job is held at `step`, if that is so.
     pub fn why_impossible(self, step: &str) -> Option<&'static str> {
         match (job_of(step), self) {

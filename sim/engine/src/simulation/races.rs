@@ -43,6 +43,8 @@ const JOBS_THAT_WRITE_THE_STORE: [&str; 3] = ["checkpoint", "cleanup", "copy"];
 #[derive(Default)]
 pub(super) struct RaceState {
     held: Option<(&'static str, Hold)>,
+    /// The event that is going to end the held job. It hides what the job would have done after the others.
+    ending: Option<Rival>,
     pub(super) pairs: BTreeSet<String>,
 }
 
@@ -165,6 +167,7 @@ impl Simulation {
         let node = hold.node;
         self.note(&format!("race: n{node} is held at the step {step}"));
         self.races.lock().held = Some((step, hold));
+        self.races.lock().ending = rivals.iter().copied().find(|rival| rival.ends_job_at(step));
         steps(Stage::Held(step), self, &[node].into()).await?;
         for &rival in rivals {
             self.note(&format!("race: the event {} begins", rival.name()));
@@ -191,12 +194,14 @@ impl Simulation {
         Ok(())
     }
 
-    /// Records that an event has completed. Its pair is reached if the job is still held.
+    /// Records that an event has completed. Its pair is reached if the job is still held, and no other event ends it.
     pub fn has_completed(&self, rival: Rival) {
-        let RaceState { held, pairs } = &mut *self.races.lock();
+        let RaceState { held, ending, pairs } = &mut *self.races.lock();
         if let Some((step, _)) = held.as_ref().filter(|(_, hold)| hold.lasts()) {
             self.note(&format!("race: the event {} is complete", rival.name()));
-            pairs.insert(pair_name(step, rival));
+            if ending.is_none_or(|ending| ending == rival) {
+                pairs.insert(pair_name(step, rival));
+            }
         }
     }
 

@@ -7,9 +7,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Ended;
+use crate::cli::program;
 use crate::cli::runner::{Processes, Run, child};
 use crate::cli::shrink::{Found, Signature, Size, TrialRunner, shrink_showing_plans};
-use crate::cli::{planted, program};
 use crate::explain::trace;
 use crate::plan::Plan;
 
@@ -102,17 +102,27 @@ fn progress_bar(quiet: bool) -> ProgressBar {
 fn default_path(plan: &Plan) -> PathBuf {
     let rule = plan.violates.as_deref().unwrap_or("failure");
     let name: String = rule.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-    // Such a plan is no regression: it fails as long as the bug is planted.
-    if let Some(path) = plan.mutant.as_deref().map(planted::saved_plan).filter(|_| !program::is_test()) {
-        return path;
-    }
-    let file = format!("{name}_{}.json", plan.seed);
-    let directory = program::own_regressions();
+    let (directory, stem) = match &plan.mutant {
+        // Such a plan is no regression: it fails as long as the bug is planted.
+        Some(bug) if !program::is_test() => (PathBuf::from("sim/planted"), bug.clone()),
+        _ => (program::own_regressions(), format!("{name}_{}", plan.seed)),
+    };
     if program::is_test() {
         // A crate has no such directory before its first failure. Without it, the plan goes to the current one.
         let _ = std::fs::create_dir_all(&directory);
     }
-    if directory.is_dir() { directory.join(file) } else { file.into() }
+    unused_path(&directory, &stem)
+}
+
+/// A saved plan is a test, and must not be replaced unasked. If `directory` has this name or is missing, the plan goes to the current one.
+fn unused_path(directory: &Path, stem: &str) -> PathBuf {
+    let mut path = directory.join(format!("{stem}.json"));
+    let mut number = 0;
+    while path.exists() || (number == 0 && !directory.is_dir()) {
+        number += 1;
+        path = if number == 1 { format!("{stem}.json") } else { format!("{stem}.{number}.json") }.into();
+    }
+    path
 }
 
 fn report(plan: &Plan, found: &Found, before: Size, runner: &TrialRunner, path: &Path) {
@@ -153,4 +163,18 @@ fn print_run(plan: &Plan, found: &Found) {
 
 fn millis(ns: u64) -> f64 {
     ns as f64 / 1e6
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saved_plan_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = unused_path(directory.path(), "bug");
+        assert_eq!(first, directory.path().join("bug.json"));
+        std::fs::write(&first, "").unwrap();
+        assert_eq!(unused_path(directory.path(), "bug"), Path::new("bug.json"));
+    }
 }

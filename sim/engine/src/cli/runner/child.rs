@@ -71,6 +71,14 @@ fn function_in_frame(line: &str) -> Option<&str> {
     number.parse::<u32>().is_ok().then_some(function)
 }
 
+/// A panic's first line names the system's id of its thread, which differs between two runs of a seed.
+fn without_thread(line: &str) -> &str {
+    match line.find("panicked at") {
+        Some(at) if line.starts_with("thread '") => &line[at..],
+        _ => line,
+    }
+}
+
 impl Output {
     /// Reads the output until it ends, and prints the events that `show` includes.
     fn read(&mut self, output: impl std::io::Read, show: Print) {
@@ -90,10 +98,11 @@ impl Output {
             } else if let Ok(report) = serde_json::from_str(&line) {
                 self.report = Some(report);
             } else if !program::is_header(&line) {
+                let line = without_thread(&line);
                 if show != Print::Nothing {
                     println!("{line}");
                 }
-                self.keep(&line);
+                self.keep(line);
             }
         }
     }

@@ -82,7 +82,7 @@ pub(crate) fn warn_of_missed_races(path: &Path, pairs: &Counts) {
         let why = match obstacles {
             Some(obstacles) => format!("because {}", obstacles.join("; ")),
             None => format!(
-                "because no event has completed during the hold, which `replay` shows, or because the step was not reached. That needs {}",
+                "and `replay` shows why. If no node is held there, the step needs {}",
                 race::needs(step, &plan.scenario, plan.format >= FORMAT_WITH_ETCD_API)
             ),
         };
