@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use kv::client::{Client, ClientError, Writer};
 use kv::command::{DeleteRange, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
 use raft::core::{Index, MachineState, NodeId, Reason};
+use raft::datadir;
 use raft::disk::Disk;
 
 use super::HarshSteps;
@@ -616,6 +617,7 @@ impl Filling<'_> {
         // The last checkpoint and the last snapshot come first.
         self.pause(6 * SECOND).await?;
         self.renew_lease().await;
+        self.await_slow_snapshots(nodes).await?;
         self.set_free(nodes, Some(low_space_bytes(&self.steps.context.scenario) * 7 / 8));
         self.pause(SECOND).await?;
         if self.lease.is_some() {
@@ -629,6 +631,23 @@ impl Filling<'_> {
             self.steps.note("the delete does not fit");
         }
         self.pause(3 * SECOND).await
+    }
+
+    /// What a running snapshot has yet to write is not free. Taking it too would leave less than the critical limit.
+    async fn await_slow_snapshots(&self, nodes: &BTreeSet<u8>) -> Result<(), Failure> {
+        let is_writing = |node: &u8| {
+            let folder = data_dir(*node).join(datadir::SNAPSHOTS);
+            let names = self.steps.cluster.machine(*node).disk().files().into_iter().map(|(path, _)| path);
+            names
+                .filter(|path| path.starts_with(&folder))
+                .any(|path| path.extension() == Some("tmp".as_ref()))
+        };
+        let end_ns = self.steps.context.time.now_ns() + HEAL_NS_MAX;
+        while nodes.iter().any(is_writing) && self.steps.context.time.now_ns() < end_ns {
+            self.pause(SECOND).await?;
+            self.renew_lease().await;
+        }
+        Ok(())
     }
 
     /// Tries each member. Returns the last error if none has answered.
