@@ -197,9 +197,13 @@ impl Repairs<'_> {
                 .extend(unsure.into_iter().filter(|position| !self.searched.contains(&(member, *position))));
         }
         let now = local.clock.now();
+        let spare = raft::internal::spare_space(&node.raft);
+        let free_bytes = spare.bytes().saturating_sub(spare.cleanup_bytes());
         let conclude_all = move |reader: &KvReader| {
             let dir = reader.value_files().0;
-            left.retain(|value| conclude(&dir, value, elsewhere.contains(&value.position()), now));
+            left.retain(|value| {
+                conclude(&dir, value, elsewhere.contains(&value.position()), now, free_bytes)
+            });
             Ok(left)
         };
         let lost = read(local, node, conclude_all).await?;
@@ -404,12 +408,19 @@ fn set_unfit_to_lead(node: &Attached, is_unfit: bool) {
     raft::internal::set_unfit_to_lead(&node.raft, is_unfit && !raft::mutant!("damaged-member-leads"));
 }
 
-/// Records that an attempt has found no copy of a value. Returns whether the value is lost. Blocks.
-fn conclude(dir: &ValueDir, value: &WantedValue, may_be_elsewhere: bool, now: Monotonic) -> bool {
+/// Records that an attempt has found no copy of a value. Returns whether the value is lost. `free_bytes` is the disk
+/// space beside the cleanup reserve. Blocks.
+fn conclude(
+    dir: &ValueDir,
+    value: &WantedValue,
+    may_be_elsewhere: bool,
+    now: Monotonic,
+    free_bytes: u64,
+) -> bool {
     let Some(before) = value.search else { return true };
     let keep_remains = || match value.file.read(value.file.table.place(value.slot), &mut None) {
         Ok(record) if record.is_empty() => Ok(()),
-        Ok(record) => dir.remains.keep_record(value.position(), &record),
+        Ok(record) => dir.remains.keep_record(value.position(), &record, free_bytes),
         Err(_) if before.has_kept_unreadable => Ok(()),
         Err(error) => Err(error),
     };

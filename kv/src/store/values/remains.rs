@@ -7,11 +7,17 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{OpenMode, SharedDisk};
 
 use crate::store::row::Position;
+
+/// Damaged records take at most this part of the free space. Only the operator removes them, so they must never fill the disk.
+const FREE_SPACE_DIVISOR: u64 = 8;
+/// Each file takes whole blocks of this size.
+const BLOCK_BYTES: u64 = 4 << 10;
 
 /// Where a file may have a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,15 +29,27 @@ pub(crate) struct Place {
 pub(crate) struct Remains {
     disk: SharedDisk,
     path: PathBuf,
+    /// The disk space of the records that this process has saved or left out.
+    record_bytes: AtomicU64,
 }
 
 impl Remains {
     pub(crate) fn new(disk: SharedDisk, store_dir: &Path) -> Self {
-        Self { disk, path: store_dir.join(super::REMAINS) }
+        Self { disk, path: store_dir.join(super::REMAINS), record_bytes: AtomicU64::new(0) }
     }
 
-    /// Saves a damaged record, durably.
-    pub(crate) fn keep_record(&self, position: Position, record: &[u8]) -> io::Result<()> {
+    /// Saves a damaged record, durably, unless such records have taken their part of `free_bytes`.
+    pub(crate) fn keep_record(&self, position: Position, record: &[u8], free_bytes: u64) -> io::Result<()> {
+        let bytes = (record.len() as u64).next_multiple_of(BLOCK_BYTES);
+        let total_bytes = self.record_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if total_bytes > free_bytes / FREE_SPACE_DIVISOR && !raft::mutant!("remains-fill-disk") {
+            tracing::warn!(
+                revision = position.revision,
+                "the damaged bytes of a lost value are not kept in {}, for lack of disk space",
+                self.path.display()
+            );
+            return Ok(());
+        }
         let path = self.path.join(format!("{}-{}", position.revision, position.order));
         self.disk.create_dir_all(&self.path)?;
         let mode = if self.disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };
@@ -80,5 +98,24 @@ impl Remains {
     pub(crate) fn release(&self, is_settled: impl Fn(Position) -> bool) -> io::Result<()> {
         let mut settled = self.unreadable().into_iter().filter(|(position, _)| is_settled(*position));
         settled.try_for_each(|(_, place)| remove::file(&*self.disk, &place.path, Replacement::Store))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raft::disk::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn damaged_records_take_only_a_part_of_the_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let remains = Remains::new(Arc::new(RealDisk), dir.path());
+        for revision in 1..=20 {
+            remains.keep_record(Position { revision, order: 0 }, &[7; 600], 16 * BLOCK_BYTES).unwrap();
+        }
+        assert_eq!(std::fs::read_dir(&remains.path).unwrap().count(), 2);
     }
 }
