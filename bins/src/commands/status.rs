@@ -337,7 +337,7 @@ fn short_of_space(report: &NodeReport) -> Option<String> {
     let free = report.free_bytes.map_or_else(|| "little".to_owned(), size);
     let advice = match report.free_bytes {
         Some(0) => {
-            "; it even lacks a part of the reserve that deletes need, and its log names the missing_bytes"
+            "; it even lacks a part of the reserve that deletes need, and its log names the missing_bytes, or a lack of inodes"
         }
         _ => "",
     };

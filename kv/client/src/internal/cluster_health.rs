@@ -200,17 +200,14 @@ impl ClusterHealth {
         (loses_current_state || loses_intact_values || loses_both) && !raft::mutant!("remove-last-intact")
     }
 
-    /// A voter without a report may be intact if it goes, and may be affected if it stays. But members of 0.3.0 never report, so the
-    /// latter counts only once some voter is known to have one of the `obstacles`.
+    /// A voter without a report may be intact if it goes, and may have one of the `obstacles` if it stays.
     fn loses_last_voter_without(&self, obstacles: &[Obstacle], dry_run: &DryRun) -> bool {
-        let before = &dry_run.before.voters;
-        let after = &dry_run.after.voters;
         let is_affected = |health: &Health| obstacles.iter().any(|obstacle| health.has(*obstacle));
-        let needs_report = before.iter().filter_map(|id| self.members.get(id)).any(is_affected)
-            && !raft::mutant!("remove-beside-unreported");
-        let can_stand_in =
-            |health: &Health| !(is_affected(health) || (needs_report && health.has(Obstacle::Unknown)));
-        let mut leaving = before.difference(after).filter_map(|id| self.members.get(id));
+        let is_unknown =
+            |health: &Health| health.has(Obstacle::Unknown) && !raft::mutant!("remove-beside-unreported");
+        let can_stand_in = |health: &Health| !is_affected(health) && !is_unknown(health);
+        let after = &dry_run.after.voters;
+        let mut leaving = dry_run.before.voters.difference(after).filter_map(|id| self.members.get(id));
         let mut staying = after.iter().filter_map(|id| self.members.get(id));
         leaving.any(|health| !is_affected(health)) && !staying.any(can_stand_in)
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kv_client::internal::health::{Health, Obstacle};
-use raft::core::{Growth, Reason, RequestError, RoleName};
+use raft::core::{Growth, NodeId, Reason, RequestError, RoleName, Space};
 use raft::internal::{ReservedSpace, Shortage, spare_space};
 use serde::{Deserialize, Serialize};
 
@@ -82,11 +82,19 @@ impl Service {
         let node = self.local.ready()?;
         let reader = node.reader.clone();
         let bytes = self.local.range_workers.run(move || reader.bytes_to_delete(&operation, &caller)).await?;
-        let refusal = match self.reserve_tombstones(node, bytes) {
+        let mut refusal = match self.reserve_tombstones(node, bytes) {
             Ok(space) => return Ok(Some(space)),
             Err(refusal) => refusal,
         };
-        Err(self.hand_over_for_tombstones(bytes).await.unwrap_or(refusal).into())
+        if let Some(redirection) = self.hand_over_for_tombstones(bytes).await {
+            return Err(redirection.into());
+        }
+        if let Reason::NoSpace { full, .. } = &mut refusal {
+            // Space on this member alone would not help if these are needed for a quorum.
+            let critical = self.report().await.peers.into_iter().filter(|peer| peer.space == Space::Critical);
+            full.extend(critical.map(|peer| NodeId(peer.id)));
+        }
+        Err(refusal.into())
     }
 
     /// Hands over in the background, because other leases must not wait for it.
