@@ -232,7 +232,7 @@ pub(crate) fn as_for_etcd(
     for (variable, value) in variables {
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
         let flag = variables::flag_name(name);
-        if !value.is_empty()
+        if !value.trim().is_empty()
             && variables::is_taken_from_etcd(&flag, &flags)
             && !variables::is_given(&flag, &args, command)
         {

@@ -38,7 +38,12 @@ impl Net for PeerNet {
                 return Ok(stream);
             }
             let Some(credentials) = credentials else {
-                expect_alert(stream).await?;
+                // A member without TLS closes the connection too, as a proxy does.
+                if let Err(error) = expect_alert(stream).await
+                    && !answers_without_tls(&address).await
+                {
+                    return Err(error);
+                }
                 return Err(mismatch(
                     "its URL begins with https, but this member has no certificate for peers: set --peer-cert-file, \
                      --peer-key-file and --peer-trusted-ca-file, or tls.peers",

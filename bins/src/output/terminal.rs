@@ -87,7 +87,7 @@ pub(crate) fn password(user: &str, stdin_has_data: bool) -> io::Result<String> {
         return Err(io::Error::other("stderr is not a terminal on which to ask"));
     }
     let line = io::stdin().lines().next().unwrap_or_else(|| Err(io::Error::other("stdin is empty")))?;
-    Ok(line.trim_start_matches(kv::text::BYTE_ORDER_MARK).to_owned())
+    Ok(line.trim_start_matches(kv::text::BYTE_ORDER_MARK).trim_end_matches('\r').to_owned())
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use raft::datadir::RecoveryRequest;
 use raft::disk::RealDisk;
 use raft::identity::ClusterId;
 use raft::snapshot::open_backup;
-use raft::supervisor::decide::{BackupOrigin, BootstrapIntent, is_restore_outdated, may_start_without_list};
+use raft::supervisor::decide::{
+    BackupOrigin, BootstrapIntent, has_begun_alone, is_restore_outdated, may_start_without_list,
+};
 use raft::supervisor::{Intent, Members, ReadMemberList, RestoreBackup, SelfHealing};
 
 use super::backups::{Named, newest_of_any_cluster};
@@ -38,7 +40,7 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
     };
     let members = match config.name {
         _ if config.self_healing => Members::SelfHealing(self_healing(args, config, recover.is_some())?),
-        Some(_) => Members::ByAddress,
+        Some(_) => by_address(args, config)?,
         None => Members::ById,
     };
     Ok(Intent {
@@ -48,6 +50,15 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         left_out: args.etcd.left_out.clone(),
         recover,
     })
+}
+
+/// A member with data needs no list, unless it must look for its old cluster. A file that cannot be read must not count as empty then.
+fn by_address(args: &ServeArgs, config: &NodeConfig) -> Result<Members, Failure> {
+    let identity = raft::identity::load(&RealDisk, &config.data_dir).ok().flatten();
+    if args.etcd.has_list_file() && identity.as_ref().is_some_and(has_begun_alone) {
+        args.etcd.listed()?;
+    }
+    Ok(Members::ByAddress)
 }
 
 fn self_healing(

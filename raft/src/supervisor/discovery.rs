@@ -366,6 +366,10 @@ impl Discovery<'_> {
                  restore that backup on all members and remove --restore",
                 peer.address
             ),
+            _ if view.list.len() == 1 && view.is_called => String::from(
+                "the list names only this node, but a cluster has called it. Complete the list; or stop the members of that cluster, \
+                 and restart this node",
+            ),
             _ if view.list.len() == 1 => String::from(
                 "waiting a few seconds before a cluster of one is formed, in case the list is incomplete",
             ),

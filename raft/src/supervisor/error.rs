@@ -188,8 +188,8 @@ pub enum PrepareError {
     PartialList,
     /// It would be one of two clusters at the listed addresses.
     #[error(
-        "the restore has named this member as the only one, but at the listed addresses a cluster works, another member begins one, or a node rejects its TLS settings. \
-         Stop those, take them off the list, or restore with all members in --initial-cluster"
+        "the restore has named this member as the only one, but at the listed addresses a cluster works, another member begins one, or a node rejects its TLS settings; \
+         or a cluster calls that the list lacks. Stop those, take them off the list, or restore with all members in --initial-cluster"
     )]
     NotAlone,
     /// It would bootstrap an empty cluster beside the files of an earlier one.

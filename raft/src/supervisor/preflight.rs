@@ -114,11 +114,13 @@ pub fn opponents(disk: &dyn Disk, dir: &Path) -> Vec<String> {
 }
 
 /// Probes `others` until a member with a restored backup knows whether it bootstraps alone. It answers with `own_context` meanwhile.
+/// The calls that `responder` gets count too, if there is one.
 pub(super) async fn may_begin_alone(
     others: &[String],
     own_context: &[u8],
     clock: &dyn Clock,
     prober: &Prober,
+    responder: Option<&ProbeResponder>,
 ) -> bool {
     let (options, list) = StartOptions::without_names(others);
     let mut life_cycle = LifeCycle::new(StartOptions { founding: Bootstrap::Alone, ..options });
@@ -126,6 +128,7 @@ pub(super) async fn may_begin_alone(
         let mut view = View::new(LocalState::Backup, list.clone(), Vec::new());
         let round = prober.probe_all(others).await;
         view.rejections = round.rejections;
+        view.is_called = responder.is_some_and(ProbeResponder::is_called);
         for (mut peer, context) in round.answers {
             peer.is_recovering |=
                 Announcement::decode(&context) == Some(Announcement::BeginsAlone) && context != own_context;

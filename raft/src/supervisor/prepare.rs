@@ -177,7 +177,11 @@ async fn check_founders(
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
     let verdict = match order {
-        Some(_) => judge_lone_order(disk, options, environment, recoverer).await?,
+        // Without the flag, a member waits for its file to settle anyway.
+        Some(_) => {
+            judge_lone_order(disk, is_forced && intent.list_file.is_some(), options, environment, recoverer)
+                .await?
+        }
         None => LoneVerdict::NotOrdered,
     };
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
@@ -190,7 +194,7 @@ async fn check_founders(
             return Err(PrepareError::NotAlone);
         }
         tracing::warn!(
-            "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works, or a node rejects its TLS settings"
+            "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works or calls, or a node rejects its TLS settings"
         );
     }
     Ok(verdict)
@@ -212,13 +216,17 @@ async fn refuse_beside_left_out(
         return Err(PrepareError::ClusterExists { address: peer.address });
     }
     match left_out.rejections.into_iter().next() {
-        Some((address, error)) => Err(PrepareError::Unidentified(Objection::Unidentified { address, error })),
+        Some((address, error)) => {
+            recoverer.record_refusal(found, intent.recover).await?;
+            Err(PrepareError::Unidentified(Objection::Unidentified { address, error }))
+        }
         None => Ok(()),
     }
 }
 
 async fn judge_lone_order(
     disk: DiskState,
+    counts_calls: bool,
     options: &NodeOptions,
     environment: &Environment,
     recoverer: &Recoverer,
@@ -238,7 +246,7 @@ async fn judge_lone_order(
             return Err(PrepareError::ForcedWithoutData { path: options.data_dir.clone() });
         }
         LoneStart::Decided { is_alone } => is_alone,
-        LoneStart::AfterPreflight => recoverer.may_begin_alone().await?,
+        LoneStart::AfterPreflight => recoverer.probe_before_lone_start(counts_calls).await?,
     };
     Ok(if is_alone { LoneVerdict::Alone } else { LoneVerdict::Refused })
 }

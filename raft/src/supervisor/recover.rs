@@ -305,7 +305,12 @@ impl Recoverer {
     /// # Errors
     /// It cannot listen.
     pub async fn may_begin_alone(&self) -> Result<bool, PrepareError> {
-        if self.others.is_empty() {
+        self.probe_before_lone_start(false).await
+    }
+
+    /// The same. A list in a file may be half-written, so with `counts_calls`, a call from an address that it lacks counts too.
+    pub(super) async fn probe_before_lone_start(&self, counts_calls: bool) -> Result<bool, PrepareError> {
+        if self.others.is_empty() && !counts_calls {
             return Ok(true);
         }
         tracing::info!(
@@ -315,7 +320,9 @@ impl Recoverer {
         let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
         let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let responder = self.respond(empty, context.clone()).await?;
-        let is_alone = preflight::may_begin_alone(&self.others, &context, &*self.clock, &self.prober).await;
+        let listening = counts_calls.then_some(&responder);
+        let is_alone =
+            preflight::may_begin_alone(&self.others, &context, &*self.clock, &self.prober, listening).await;
         responder.close(&*self.clock).await;
         Ok(is_alone)
     }

@@ -216,6 +216,7 @@ fn variables_stand_for_flags_that_are_not_given() {
         ("ETCD_LISTEN_CLIENT_URLS", "http://h:1"),
         ("ETCD_DATA_DIR", "/d"),
         ("ETCD_INITIAL_CLUSTER", ""),
+        ("ETCD_AUTH_TOKEN_TTL", " \r"),
         // Kubernetes sets such variables for a service with the name etcd.
         ("ETCD_PORT_2379_TCP", "tcp://10.0.0.1:2379"),
         // Clients of etcd use these.

@@ -38,11 +38,12 @@ impl LifeCycle {
     /// Joining would drop the backup, so that is left to the operator, unless the cluster has that backup.
     pub(super) fn with_backup(&mut self, view: &View) -> Step {
         self.is_opposed |= view.sights.iter().any(|peer| peer.is_recovering || peer.has_leader);
+        self.is_opposed |= is_called_by_unlisted(view);
         self.remember_clusters(view);
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;
         }
-        if !self.has_list_settled() || self.is_backup_superseded(view) {
+        if !self.has_list_settled() || self.is_backup_superseded(view) || self.is_lone_list_doubted(view) {
             return Step::Listen;
         }
         Step::Form { is_alone: self.bootstraps_alone(view) }
@@ -55,6 +56,11 @@ impl LifeCycle {
             Bootstrap::Alone => self.is_quiet(),
             _ => self.rounds_waited >= self.rounds_before_bootstrap(),
         }
+    }
+
+    /// To bootstrap with all listed members is to begin alone if the list has one name. A call shows that it may lack the others.
+    fn is_lone_list_doubted(&self, view: &View) -> bool {
+        view.list.len() == 1 && self.options.founding != Bootstrap::Alone && is_called_by_unlisted(view)
     }
 
     /// Quarantined files show that a cluster has existed, and may now be its only copy. An empty or restored cluster would hide that.
@@ -133,6 +139,13 @@ impl LifeCycle {
             Bootstrap::WithAll | Bootstrap::Never => false,
         }
     }
+}
+
+/// A cluster calls, and none answers at a listed address. Nothing says whether that cluster works.
+fn is_called_by_unlisted(view: &View) -> bool {
+    view.is_called
+        && view.sights.iter().all(|peer| peer.cluster.is_none())
+        && !mutant!("restore-ignores-calls")
 }
 
 /// The operator has restored one backup on several members, and another one has begun without this one. So this one joins it.

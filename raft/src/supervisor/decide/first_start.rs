@@ -236,8 +236,9 @@ pub(crate) fn probes_before_manual_start(identity: &Identity, has_halted: bool) 
     identity.cluster.is_some() && (!identity.log_created || has_begun_alone(identity) || has_halted)
 }
 
-/// Whether a recovery or a restore has made this member the only one of a new cluster.
-fn has_begun_alone(identity: &Identity) -> bool {
+/// Whether a recovery or a restore has made this member the only one of a new cluster. Each of its starts then looks for the old one.
+#[must_use]
+pub fn has_begun_alone(identity: &Identity) -> bool {
     let Some(record) = &identity.cluster else { return false };
     record.origin.is_some() && record.members.keys().eq([&identity.member])
 }

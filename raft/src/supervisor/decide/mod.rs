@@ -65,7 +65,9 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
-pub use first_start::{BackupOrigin, BootstrapIntent, DeadEnd, is_restore_outdated, may_start_without_list};
+pub use first_start::{
+    BackupOrigin, BootstrapIntent, DeadEnd, has_begun_alone, is_restore_outdated, may_start_without_list,
+};
 pub(crate) use first_start::{
     DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
     is_told_to_be_alone, lone_order, lone_start, manual_start, probes_before_manual_start, without_restorer,
@@ -274,6 +276,20 @@ mod tests {
             let mut life_cycle = LifeCycle::new(StartOptions { founding, ..options });
             let view = View::new(LocalState::Backup, list, Vec::new());
             assert_eq!((0..99).find(|_| life_cycle.step(&view) != Step::Listen), Some(rounds));
+        }
+    }
+
+    #[test]
+    fn a_restored_member_with_a_list_of_one_name_does_not_begin_alone_if_a_cluster_calls() {
+        for (founding, expected) in [
+            (Bootstrap::WithAll, Step::Listen),
+            (Bootstrap::AloneIfUnopposed, Step::Listen),
+            (Bootstrap::Alone, Step::Form { is_alone: false }),
+        ] {
+            let (options, list) = StartOptions::without_names(&[]);
+            let mut life_cycle = LifeCycle::new(StartOptions { founding, quiet_rounds: 0, ..options });
+            let view = View { is_called: true, ..View::new(LocalState::Backup, list, Vec::new()) };
+            assert_eq!(life_cycle.step(&view), expected);
         }
     }
 
