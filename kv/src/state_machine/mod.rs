@@ -313,7 +313,6 @@ impl StateMachine for KvStateMachine {
             versions.frozen = Some(frozen.clone());
             (versions.blocks.clone(), frozen)
         };
-        tracing::debug!(target: STORAGE, revision = self.meta.revision, "began a checkpoint");
         self.frozen_bytes = std::mem::take(&mut self.unsaved_bytes);
         self.shared.space().checkpoint_begun();
         let writer = BlockWriter::new(blocks.clone(), self.step_bytes, self.meta.version);

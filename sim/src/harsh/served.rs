@@ -107,9 +107,13 @@ impl HarshSteps<'_> {
             .reader(node)
             .filter(|reader| reader.verify_values().is_ok())
             .map(|reader| reader.value_stats());
-        stats
-            .is_none_or(|stats| stats.damaged_files > 0)
-            .then(|| format!("n{node} has rewritten its damaged files: {stats:?}"))
+        let Some(stats) = stats else { return Some(format!("n{node} runs, and can verify its values")) };
+        (stats.damaged_files > 0).then(|| {
+            format!(
+                "n{node} has rewritten its damaged files; {} are left, with {} values that are neither repaired nor lost",
+                stats.damaged_files, stats.damaged_values
+            )
+        })
     }
 
     /// A member must count each key that it does not serve, name it in its log, and tell clients why.

@@ -34,7 +34,7 @@ const FEATURES: [(&str, &[&str]); 5] = [
 
 /// The same for events of the trace, which have no topic, with words in their texts.
 const NOTES: [(&str, &[&str]); 15] = [
-    ("checkpoint", &["began a checkpoint", "wrote a checkpoint"]),
+    ("checkpoint", &["wrote a checkpoint"]),
     (
         "lease",
         &[
@@ -116,6 +116,12 @@ pub(super) fn events(timeline: &Timeline, violation: usize, failure: &Failure) -
         let received = before.last(1, |it| is_involved(it) && matches!(it.fact, Fact::Received(_)));
         events.extend(received.iter().filter_map(|at| timeline.other_end(*at)));
         events.extend(received);
+    }
+    if failure.rule == "slow is not dead" {
+        let changes_leader = |it: &Record| {
+            ["becomes leader", "leadership transfer"].iter().any(|words| it.text.contains(words))
+        };
+        events.extend(before.last(EVENTS_MAX, changes_leader));
     }
     if is_leaderless(failure) {
         events.extend(failed_elections(timeline, before));

@@ -45,7 +45,8 @@ impl SideRace {
     pub async fn hold_within(&mut self, within_ns: u64) -> Option<Hold> {
         let hold = tokio::select! {
             biased;
-            hold = &mut self.caught => hold.expect("only one step is awaited at a time"),
+            // A run that fails meanwhile ends all waits for steps.
+            hold = &mut self.caught => hold.ok()?,
             () = self.context.time.sleep(within_ns) => return None,
         };
         self.context.note(&format!("race: {} is held at the step {}", hold.name, self.step));

@@ -60,6 +60,8 @@ const LARGE_SHAPE: (usize, usize) = (16, 900);
 const PREFIX: &str = "full/";
 /// Every eighth key has this prefix, if only those are deleted. The manual says that an eighth is enough.
 const EIGHTH_PREFIX: &str = "full/-";
+/// A member that was restarted gets this long to serve again.
+const START_NS_MAX: u64 = 15 * SECOND;
 const LEASE_TTL: Duration = Duration::from_secs(20);
 
 /// What happens between the last write and the delete.
@@ -548,11 +550,16 @@ impl Filling<'_> {
         cluster.start(node);
         let model = &self.steps.workload.model;
         let revision = model.now().revision();
+        // A member that is full and behind sends its clients away for good. Only a refusal for space is wrong then.
+        let started_ns = context.time.now_ns() + START_NS_MAX;
+        let is_wrong = |text: &str| text.contains("space exceeded") || context.time.now_ns() < started_ns;
         let attempt = async || {
             let mut client = KvClient::new(Channel::anonymous(context, 1, node));
             let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
             match grpc::within(context, 10 * SECOND, client.compact(request)).await {
-                Err(status) if model.now().compacted() < revision => Err(status.message().to_owned()),
+                Err(status) if model.now().compacted() < revision && is_wrong(status.message()) => {
+                    Err(status.message().to_owned())
+                }
                 _ => Ok(()),
             }
         };

@@ -96,6 +96,9 @@ pub fn run(arguments: &Arguments) -> Ended {
             let (lines, causes) = (trace::lines(&timeline.records), Why::of(&timeline).causes);
             causes.keys().for_each(|at| println!("{}", lines[*at]));
             println!("\n{} of {} events", causes.len(), lines.len());
+            if causes.is_empty() {
+                println!("--why shows the events that have led to a failure; without one, leave it out");
+            }
         }
         if let Some(path) = html {
             case::write_page(path, run, &timeline)?;

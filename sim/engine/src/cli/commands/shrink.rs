@@ -44,7 +44,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         return Err(format!("{}: its directory does not exist", path.display()).into());
     }
     if let Some(path) = output
-        && path.is_dir()
+        && (path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/"))
     {
         return Err(format!("{}: it is a directory; name a file for the small plan", path.display()).into());
     }
