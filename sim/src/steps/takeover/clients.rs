@@ -52,7 +52,9 @@ impl Client {
         for number in 0..9 {
             let mut client = Self { random: Random::new(self.random.next_u64()), ..self.clone() };
             host.spawn(async move {
-                let (mut process, mut next) = (number << 32, 2);
+                // A client goes on as the next process after each unknown outcome.
+                let mut process = number * 1_000_000;
+                let mut next = 2;
                 while !client.is_over.load(Ordering::Relaxed) {
                     let result = match number {
                         0..3 => Box::pin(client.use_register(&mut process)).await,

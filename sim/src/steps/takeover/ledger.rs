@@ -56,7 +56,8 @@ impl Ledger {
                     "revision {revision} has other changes than before: {}",
                     crate::explain::difference(&changes, known)
                 ),
-            ));
+            )
+            .at(Site::everywhere().revision(revision.cast_unsigned())));
         }
         Ok(())
     }

@@ -65,8 +65,10 @@ pub fn run(arguments: &Arguments) -> Ended {
 
 /// Simulates a run in two processes at the same time.
 fn run_twice(run: &Run, timeout: Duration) -> [End; 2] {
-    let first = child::command(run, Print::Everything);
-    let mut second = child::command(run, Print::Everything);
+    // The trace of an operator's cluster has only notes, so a difference would show late.
+    let print = if run.options.fixed.operator { Print::WithLogs } else { Print::Everything };
+    let first = child::command(run, print);
+    let mut second = child::command(run, print);
     change_surroundings(&mut second);
     if let SeedOrPlan::Seed(_) = run.source {
         second.current_dir("/");
