@@ -36,14 +36,6 @@ fn blames_intact_files(machine: &Machine, why: &str) -> bool {
         ("/identity", was_hit(&[Part::Other])),
         ("/logs", machine.was_damaged_in("logs") || was_hit(&[Part::Log, Part::Other])),
         (
-            "/store",
-            // A snapshot's links are the store's value files.
-            machine.was_damaged_in("store")
-                || machine.was_damaged_in("values")
-                || machine.was_damaged_in("snapshots")
-                || was_hit(&[Part::Store, Part::Values, Part::Record, Part::Other]),
-        ),
-        (
             "/snapshots",
             // A snapshot links the store's value files.
             machine.was_damaged_in("snapshots")
@@ -53,7 +45,15 @@ fn blames_intact_files(machine: &Machine, why: &str) -> bool {
     ];
     let named: Vec<bool> =
         places.into_iter().filter(|(path, _)| why.contains(path)).map(|(_, was_hit)| was_hit).collect();
-    !named.is_empty() && !named.contains(&true)
+    if !named.is_empty() {
+        return !named.contains(&true);
+    }
+    // A snapshot's links are the store's value files.
+    let was_store_hit = machine.was_damaged_in("store")
+        || machine.was_damaged_in("values")
+        || machine.was_damaged_in("snapshots")
+        || was_hit(&[Part::Store, Part::Values, Part::Record, Part::Other]);
+    why.contains("/store") && !was_store_hit
 }
 
 /// Whether a wiped or removed node has a true reason not to start: its cluster refuses it, or its disk has a fault.
