@@ -35,7 +35,7 @@ pub(crate) enum RecoveryMarker {
     Seen(RecoveryRequest),
     /// So many forced starts in a row were refused, and have ended. So does a restore that leaves a working cluster out.
     Refused { times: usize },
-    /// So many forced starts with a restored backup were refused, and have gone on as usual. The member may have got a log since.
+    /// So many forced starts with a restored backup were refused. Such a start may go on as usual, so the member may have got a log since.
     NotAlone { times: usize },
 }
 

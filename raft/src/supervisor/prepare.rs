@@ -40,6 +40,7 @@ pub(super) async fn prepare<P: Program>(
     let mut found = recoverer.inspect().await?;
     let disk = found.state;
     let has_quarantine = found.has_quarantine;
+    let is_told_to_recover = intent.recover.is_some() && !found.is_bootstrap_given_up();
     let mut bootstrap = Bootstrap::WithAll;
     if let Members::SelfHealing(healing) = &intent.members {
         bootstrap = judge_flags(healing, disk, &recoverer).await?;
@@ -82,8 +83,7 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
-        let is_told_to_be_alone =
-            decide::is_told_to_be_alone(disk, !others.is_empty(), intent.recover.is_some());
+        let is_told_to_be_alone = decide::is_told_to_be_alone(disk, !others.is_empty(), is_told_to_recover);
         let list_file = if is_told_to_be_alone { None } else { intent.list_file };
         manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
     }
