@@ -73,7 +73,11 @@ impl Wal {
         if growth_bytes > 0 && missing_bytes > 0 && !crate::mutant!("log-overflows") {
             return Err(NoRoom::Missing { bytes: missing_bytes });
         }
-        let room_bytes = self.folder.prepared_bytes().saturating_add(free_bytes.saturating_sub(kept_bytes));
+        // Even for a vote, only the shortest segment may use the kept space. The next start needs the rest of it.
+        let avoided_bytes =
+            if crate::mutant!("vote-takes-last-bytes") { kept_bytes } else { self.folder.kept_free_bytes };
+        let room_bytes =
+            self.folder.prepared_bytes().saturating_add(free_bytes.saturating_sub(avoided_bytes));
         self.folder.next_segment_bytes = if room_bytes >= full_bytes {
             full_bytes
         } else {

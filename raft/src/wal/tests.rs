@@ -101,6 +101,21 @@ fn synced_entries_survive() {
 }
 
 #[test]
+fn a_new_leader_takes_only_a_short_segment_from_the_kept_space() {
+    let case = Case::new();
+    let options = WalOptions { segment_bytes: 1 << 20, recycled_max: 0 };
+    let mut wal = Wal::create(disk(), &case.dir, IDENTITY, options).unwrap();
+    wal.append(Some(vote(1, 1)), &[entry(1, 1, 0), entry(1, 2, 50)]).unwrap();
+    // All the free space is kept.
+    wal.keep_free(u64::MAX / 2);
+    let first_of_new_leader = entry(2, 2, 0);
+    wal.make_room(true, Some(&first_of_new_leader)).unwrap();
+    wal.append(Some(vote(2, 2)), &[first_of_new_leader]).unwrap();
+    let newest = &wal.segments.back().unwrap().path;
+    assert!(std::fs::metadata(newest).unwrap().len() < 100 << 10);
+}
+
+#[test]
 fn a_conflicting_suffix_is_truncated() {
     let case = Case::new();
     let mut wal = case.create();
