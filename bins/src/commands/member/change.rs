@@ -91,6 +91,12 @@ impl Changing {
             let text = dry_run_text(&prediction);
             print(text.trim_end().as_bytes())?;
         }
+        if health.may_lose_values(&prediction.dry_run) {
+            eprintln!(
+                "raftkv: the voters that stay have damaged values, and the one that goes may have the only copies; \
+                 if it can still start, start it first, and keep its directory in any case"
+            );
+        }
         self.dry_run = Some(prediction);
         self.objection.clone_from(&danger);
         if self.dry_run_only {

@@ -190,6 +190,18 @@ impl ClusterHealth {
         }
     }
 
+    /// Whether a change takes away a voter that does not answer, while all that stay have damaged values. It may have the only copies.
+    ///
+    /// That is no reason to refuse: the voter may be gone for good.
+    #[must_use]
+    pub fn may_lose_values(&self, dry_run: &DryRun) -> bool {
+        let after = &dry_run.after.voters;
+        let mut leaving = dry_run.before.voters.difference(after);
+        let mut staying = after.iter().filter_map(|id| self.members.get(id));
+        leaving.any(|id| !self.members.contains_key(id))
+            && staying.all(|health| health.has(Obstacle::ValuesDamaged))
+    }
+
     /// Whether a change takes away the last voter that has a current state, intact values, or both. The others may be
     /// fetching theirs from it.
     fn loses_last_copy(&self, dry_run: &DryRun) -> bool {
@@ -416,6 +428,18 @@ mod tests {
         let mut health = with_obstacle(Obstacle::ValuesDamaged, &[1, 2]);
         health.members.insert(NodeId(3), Obstacle::StateBehind.into());
         assert!(health.predict(&configuration, &[Change::Remove(NodeId(3))]).danger.is_some());
+    }
+
+    #[test]
+    fn a_silent_voter_may_have_the_only_intact_values() {
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let may_lose = |damaged: &[u64]| {
+            let mut health = with_obstacle(Obstacle::ValuesDamaged, damaged);
+            health.members.remove(&NodeId(3));
+            health.may_lose_values(&health.predict(&configuration, &[Change::Remove(NodeId(3))]).dry_run)
+        };
+        assert!(may_lose(&[1, 2]));
+        assert!(!may_lose(&[1]));
     }
 
     #[test]
