@@ -31,10 +31,7 @@ impl Filling<'_> {
         let _ = self.client.transfer_leader(Some(NodeId(small.into()))).await;
         let value = self.value(low_bytes as usize / 3);
         self.steps.note(&format!("n{small} is asked to lead, and gets a value of {} bytes", value.len()));
-        let attempt = async || match self.client.put(format!("{PREFIX}large"), value.clone()).await {
-            Err(error) if is_no_space(&error) => Err(error),
-            _ => Ok(()),
-        };
+        let attempt = async || self.client.put(format!("{PREFIX}large"), value.clone()).await.map(drop);
         self.repeat("a write that fits on a majority is stored", attempt).await
     }
 
