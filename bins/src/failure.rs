@@ -13,6 +13,8 @@ pub(crate) enum Failure {
     Client(#[from] ClientError),
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    EtcdSettings(#[from] crate::etcd_settings::SettingsError),
     /// Nothing was done.
     #[error("{0}")]
     NotDone(String),
@@ -57,7 +59,9 @@ impl Failure {
             },
             Self::PartlyDone(_) => UNKNOWN,
             Self::Negative(_) => NEGATIVE,
-            Self::Config(_) | Self::NotDone(_) | Self::Input(_) | Self::Output(_) => NOT_DONE,
+            Self::Config(_) | Self::EtcdSettings(_) | Self::NotDone(_) | Self::Input(_) | Self::Output(_) => {
+                NOT_DONE
+            }
         }
     }
 }

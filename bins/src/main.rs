@@ -7,6 +7,7 @@ mod cli;
 mod commands;
 mod config;
 mod environment;
+mod etcd_settings;
 mod failure;
 mod logging;
 mod net;
@@ -78,6 +79,7 @@ async fn dispatch(command: Command, global: &GlobalArgs) -> Result<ExitCode, Fai
         Command::Leader(args) => member::leader(args, global).await,
         Command::Lease(args) => lease::lease(args, global).await,
         Command::Upgrade(args) => upgrade::upgrade(args, global).await,
+        Command::Adopt(args) => commands::adopt::adopt(&args, global.json).await,
         Command::Migrate(args) => commands::migrate::migrate(&args, global.json).await,
         Command::Cut(args) => commands::switch::cut(&args, global).await,
         Command::Promote(args) => commands::switch::promote(&args, global).await,

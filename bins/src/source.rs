@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::follow::{Endpoint, Source};
-use raft::clock::RealClock;
+use raft::clock::{RealClock, timeout};
+use raft::net::Net;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::cli::SourceArgs;
 use crate::config::{Scheme, check_address, read_password, split_url};
@@ -29,15 +31,43 @@ pub(crate) fn parse_url<'a>(flag: &str, url: &'a str) -> Result<(Scheme, &'a str
     Ok((scheme, address))
 }
 
+fn net(args: &SourceArgs) -> Result<NodeNet, Failure> {
+    let files = TlsFiles {
+        ca: args.source_cacert.clone(),
+        cert: args.source_cert.clone(),
+        key: args.source_key.clone(),
+        ..TlsFiles::default()
+    };
+    let credentials = files.ca.is_some().then(|| raftkv_tls::Credentials::load(files.into())).transpose();
+    Ok(NodeNet { credentials: credentials.map_err(|error| Failure::NotDone(error.to_string()))? })
+}
+
+/// Whether the first member of the source serves etcd's second API, and has keys there or does not show them.
+pub(crate) async fn has_keys_of_second_api(args: &SourceArgs) -> bool {
+    let asking = async {
+        let (_, address) = parse_url("--source", args.urls().first()?).ok()?;
+        let mut stream = net(args).ok()?.connect(address).await.ok()?;
+        stream
+            .write_all(format!("GET /v2/keys HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())
+            .await
+            .ok()?;
+        stream.flush().await.ok()?;
+        let mut answer = Vec::new();
+        // The start is enough, however the connection ends.
+        let _ = stream.take(4 << 10).read_to_end(&mut answer).await;
+        let answer = String::from_utf8_lossy(&answer);
+        let status = answer.split(' ').nth(1)?;
+        Some(status == "401" || (status == "200" && answer.contains("\"nodes\"")))
+    };
+    timeout(&RealClock, CONNECT_TIMEOUT, asking).await == Ok(Some(true))
+}
+
 pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
     let urls = args.urls();
     if urls.is_empty() {
         return Err(Failure::NotDone("--source names no URL".to_owned()));
     }
-    let (ca, cert, key) = (args.source_cacert.clone(), args.source_cert.clone(), args.source_key.clone());
-    let files = TlsFiles { ca, cert, key, ..TlsFiles::default() };
-    let credentials = files.ca.is_some().then(|| raftkv_tls::Credentials::load(files.into())).transpose();
-    let net = NodeNet { credentials: credentials.map_err(|error| Failure::NotDone(error.to_string()))? };
+    let net = net(args)?;
     net.credentials.iter().for_each(raftkv_tls::Credentials::follow);
     let endpoint = |url: &str| {
         let (scheme, address) = parse_url("--source", url)?;

@@ -1,8 +1,11 @@
 //! `migrate`, `promote` and `cut` without etcd's program. `cargo xtask takeover` runs them with it.
 
 use std::future::ready;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -187,12 +190,39 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     // Without an end of the watch, this has no whole response.
     let watched = first.post("watch", "", r#"{"create_request": {"key": "aw=="}}"#).body;
     assert!(watched.contains("server stopped"), "{watched}");
+    expect_dismissal(&first);
     drop((third, fourth));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");
     expect(&first, "promote", 1, "has closed this cluster");
     expect(&first, "promote --accept-loss", 0, "takes writes");
     expect(&first, "put k 2", 0, "");
+}
+
+/// The node closes a connection that would otherwise stay open.
+fn expect_dismissal(node: &Single) {
+    let mut connection = TcpStream::connect(&node.client).unwrap();
+    connection.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    connection.write_all(b"GET /version HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
+    connection.read_to_end(&mut Vec::new()).expect("the connection is closed");
+}
+
+#[test]
+fn a_copy_that_cannot_log_in_refuses_strangers() {
+    let first = Single::started(&[]);
+    expect(&first, "put k 1", 0, "");
+    let copy = Single::started(&[&source(&first)]);
+    wait_for(&copy, "status", "the hashes were equal");
+    for (method, request) in [
+        ("user/add", r#"{"name": "root", "password": "p"}"#),
+        ("user/grant", r#"{"user": "root", "role": "root"}"#),
+        ("enable", "{}"),
+    ] {
+        assert_eq!(first.post(&format!("auth/{method}"), "", request).status, 200, "{method}");
+    }
+    let read = || copy.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).body;
+    run(eventually("the copy refuses", || ready(read().contains("user name is empty"))));
+    wait_for(&copy, "status", "--source-user");
 }
 
 #[test]
@@ -204,7 +234,7 @@ fn status_warns_of_a_front_whose_clients_do_not_reach_this_cluster() {
     wait_for(&node, "status", "the fronts pass their clients to the source");
     old.process = None;
     node.start(&[&flags[0], &flags[1]]);
-    expect(&node, "status", 1, "front holds its clients");
+    expect(&node, "status", 1, "the front of node 1 holds its clients");
     expect(&node, "status", 1, "is not healthy: it has a front that holds its clients");
 }
 

@@ -3,20 +3,29 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 pub use kv_client::internal::{change_check, cluster_health, health};
 
+use crate::Sequel;
 use crate::auth::Auth;
+use crate::command::{Caller, Operation, Refusal};
 pub use crate::recovery::scratch::temporary_store_bytes;
 pub use crate::server::program::{Host, preflight, supervise};
+pub use crate::server::service::follow::{
+    AskError, ProposeError, Recipient, ask_agent, compacts_automatically, propose_step,
+};
 pub use crate::server::service::health::{
     healing_obstacle, health_reports, is_stranded, own_health, set_follower_health, until_stranded,
     why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};
 use crate::state_machine::KvReader;
-use crate::store::MemoryDisk;
+use crate::store::{MemoryDisk, StoreError};
 pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
 pub use crate::watch::parts::Encode;
+
+/// The highest limit on the size of a request that an operator can choose.
+pub const REQUEST_BYTES_CEILING: u64 = 8 << 20;
 
 /// Like [`Watch::next`], but it does not read a large revision.
 pub fn next_report(watch: &mut Watch) -> impl Future<Output = Result<Report, WatchEnd>> {
@@ -39,6 +48,30 @@ pub fn set_reported_revision(auth: &mut Arc<Auth>, revision: u64) {
     if !raft::mutant!("users-recounted") {
         Arc::make_mut(auth).set_reported_revision(revision);
     }
+}
+
+/// The same users and roles, with authentication enabled. `secret` signs the tokens.
+#[must_use]
+pub fn with_authentication(auth: &Auth, secret: Bytes) -> Auth {
+    auth.clone().enabled(secret)
+}
+
+/// Like [`Sequel::operate`], and returns why the operation was refused.
+///
+/// # Errors
+/// The store in memory has failed.
+pub fn operate_in_sequel(
+    sequel: &mut Sequel,
+    caller: &Caller,
+    operation: Operation,
+) -> Result<Option<Refusal>, StoreError> {
+    sequel.operate_or_refuse(caller, operation)
+}
+
+/// Whether the cluster's source got each write for the way back, so that it may have later ones than the plan keeps.
+#[must_use]
+pub const fn had_way_back(plan: &crate::recovery::Plan) -> bool {
+    plan.had_way_back
 }
 
 /// Makes stores in memory take space on a simulated disk. `meter` is told their size before they grow, and after one is removed. If it

@@ -65,6 +65,9 @@ pub(crate) struct EtcdArgs {
     /// The file in which a restore has named the members, and their list. It counts until the first start removes that file.
     #[arg(skip)]
     restored_list: Option<(PathBuf, String)>,
+    /// The file with the members of a migrated etcd, and their list, if that has replaced an outdated one.
+    #[arg(skip)]
+    replaced_list: Option<(PathBuf, String)>,
     /// The listed members that a restore has not named.
     #[arg(skip)]
     pub(crate) left_out: LeftOut,
@@ -199,6 +202,21 @@ fn flags_of_etcd(command: &Command) -> BTreeSet<String> {
     flags.filter(|flag| !OTHER_FLAGS.contains(flag)).map(str::to_owned).collect()
 }
 
+/// What raftkv does with a flag of etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// The same as etcd.
+    Same,
+    /// Nothing, for this reason.
+    None(&'static str),
+}
+
+/// All flags of etcd that raftkv knows.
+pub(crate) fn effects_of_flags() -> BTreeMap<String, Effect> {
+    let effect = |flag: &str| inert::reason(flag).map_or(Effect::Same, Effect::None);
+    flags_of_etcd(&super::serve_command()).into_iter().map(|flag| (flag.clone(), effect(&flag))).collect()
+}
+
 /// Adds a flag for each variable of the environment that stands for one, if the flag is not given. Flags may begin with one
 /// dash, as in all Go programs. A flag with an empty value counts as not given. `command` is the subcommand that the
 /// arguments are for.
@@ -271,6 +289,13 @@ impl EtcdArgs {
         self.log.open_files();
         if let Some(path) = &self.config_file {
             tracing::info!("{} is used, so all flags and variables of etcd are ignored", path.display());
+        }
+        if let Some((path, list)) = &self.replaced_list {
+            tracing::warn!(
+                "the flags list only some of the members that etcd had, so this member waits for all of them: {list}. To form a \
+                 smaller cluster, delete {}",
+                path.display()
+            );
         }
         for key in &self.unknown_keys {
             tracing::warn!("the key `{key}` of the configuration file is unknown; it is ignored, as in etcd");
@@ -369,8 +394,7 @@ impl EtcdArgs {
                 "--advertise-client-urls is missing: the URL at which clients reach this member".into(),
             );
         }
-        let peer = self.initial_advertise_peer_urls.as_deref().unwrap_or("http://localhost:2380");
-        let peer = url_list("--initial-advertise-peer-urls", peer, Forms::Url)?;
+        let peer = self.own_peer_urls()?;
         let client = self.advertise_client_urls.as_deref().unwrap_or("http://localhost:2379");
         let client = url_list("--advertise-client-urls", client, Forms::UrlOrSocket)?;
         // The other options describe the first start. They may be out of date.
@@ -395,6 +419,11 @@ impl EtcdArgs {
             name: Some(self.name().to_owned()),
             ..settings
         })
+    }
+
+    fn own_peer_urls(&self) -> Result<String, ConfigError> {
+        let urls = self.initial_advertise_peer_urls.as_deref().unwrap_or("http://localhost:2380");
+        url_list("--initial-advertise-peer-urls", urls, Forms::Url)
     }
 
     /// The peer URLs of each name in `--initial-cluster`, or in its file as it is now.

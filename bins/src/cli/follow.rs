@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{OfflineArgs, seconds_or_zero};
+use super::{EtcdOriginArgs, OfflineArgs, seconds_or_zero};
 
 const HEADING: &str = "Following another store";
 
@@ -15,7 +15,7 @@ pub(crate) struct SourceArgs {
     /// Client URLs of the source: etcd, or another cluster of raftkv. An empty cluster copies it and takes no writes, until
     /// `raftkv cut` or `raftkv promote`
     #[arg(long, env = "RAFTKV_SOURCE", help_heading = HEADING, value_delimiter = ',', value_name = "URL,..")]
-    source: Vec<String>,
+    pub(crate) source: Vec<String>,
     /// The authority that has signed the source's certificates
     #[arg(long, env = "RAFTKV_SOURCE_CACERT", help_heading = HEADING, value_name = "FILE", requires = "source")]
     pub(crate) source_cacert: Option<PathBuf>,
@@ -68,7 +68,7 @@ pub(crate) struct MigrateArgs {
     #[command(flatten)]
     pub(crate) offline: OfflineArgs,
     /// The data directory of a member of etcd that has stopped. Repeat it for other members: the one with the newest log is taken
-    #[arg(long, value_name = "DIR", required_unless_present = "source", conflicts_with = "source")]
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["source", "origin"], conflicts_with = "source")]
     pub(crate) from: Vec<PathBuf>,
     /// etcd's --wal-dir, if it has one; one for each --from
     #[arg(long, value_name = "DIR", requires = "from")]
@@ -76,6 +76,12 @@ pub(crate) struct MigrateArgs {
     /// The data directory to create; must be empty
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
+    // It gives the default for `from`, or for `source` if etcd runs.
+    #[command(flatten)]
+    pub(crate) origin: EtcdOriginArgs,
+    /// With --pid, --unit or --manifest: the directory that gets raftkv's settings, which are etcd's
+    #[arg(long, default_value = "./raftkv-adopt", value_name = "DIR", requires = "origin")]
+    pub(crate) out: PathBuf,
     #[command(flatten)]
     pub(crate) source: SourceArgs,
 }
@@ -95,9 +101,12 @@ pub(crate) struct SwitchArgs {
 pub(crate) struct CutArgs {
     #[command(subcommand)]
     pub(crate) command: Option<CutCommand>,
-    /// Do not check that each address that the source advertises leads to a front of this cluster, with the same TLS
+    /// Do not check that each address that the source advertises leads to a front of this cluster; implies --accept-differences
     #[arg(long)]
     pub(crate) skip_address_check: bool,
+    /// Go on although this cluster has other certificates, rights or limits than the source
+    #[arg(long)]
+    pub(crate) accept_differences: bool,
     #[command(flatten)]
     pub(crate) switch: SwitchArgs,
 }

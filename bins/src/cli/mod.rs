@@ -1,5 +1,6 @@
 //! The command line.
 
+mod adopt;
 mod bench;
 mod etcd;
 mod follow;
@@ -19,6 +20,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::builder::ArgPredicate;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv::command::LeaseId;
 use raft::core::NodeId;
@@ -30,10 +32,11 @@ use crate::config::{
 };
 use crate::version::VERSION;
 
+pub(crate) use adopt::{AdoptArgs, EtcdOriginArgs};
 pub(crate) use bench::BenchArgs;
 use etcd::EtcdArgs;
-pub(crate) use etcd::restored::{RestoredMembers, is_restored};
-pub(crate) use etcd::{JwtOptions, as_for_etcd, refuse_proxies};
+pub(crate) use etcd::restored::{RestoredMembers, is_restored, load_members_of_etcd, store_members_of_etcd};
+pub(crate) use etcd::{Effect, JwtOptions, as_for_etcd, effects_of_flags, flags_of_file, refuse_proxies};
 pub(crate) use follow::{CutArgs, CutCommand, FollowArgs, MigrateArgs, SourceArgs, StandbyArgs, SwitchArgs};
 pub(crate) use lease::{KeepAliveArgs, LeaseArgs, LeaseCommand, TtlArgs};
 pub(crate) use member::{
@@ -276,6 +279,8 @@ pub(crate) enum Command {
     Lease(LeaseArgs),
     /// Finish an upgrade to a new release
     Upgrade(UpgradeArgs),
+    /// Read the settings of this machine's etcd, check it, and write out the steps for a cut; changes nothing
+    Adopt(Box<AdoptArgs>),
     /// Create a member's data directory from etcd's data, with the same revisions
     Migrate(Box<MigrateArgs>),
     /// Switch the clients of the source to this cluster, which follows it, or back
@@ -308,7 +313,7 @@ impl Command {
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
             Self::Local(_) | Self::Serve(_) | Self::Wal(_) | Self::Manual(_) => false,
-            Self::Recover(_) | Self::Check(_) | Self::Migrate(_) => false,
+            Self::Recover(_) | Self::Check(_) | Self::Migrate(_) | Self::Adopt(_) => false,
             Self::Conflict(args) => args.other.is_none(),
             Self::Snapshot(args) => matches!(args.command, SnapshotCommand::Save(_)),
             Self::Bench(args) => args.options.needs_cluster(),
@@ -322,8 +327,15 @@ pub(crate) struct LocalArgs {
     #[command(flatten)]
     pub(crate) offline: OfflineArgs,
     /// Directory for the data and logs of the three nodes
-    #[arg(long, default_value = "./raftkv-data")]
+    #[arg(
+        long,
+        default_value = "./raftkv-data",
+        default_value_if("follow", ArgPredicate::IsPresent, "./raftkv-follow")
+    )]
     pub(crate) data_dir: PathBuf,
+    /// Follow the etcd at this address, with a front for each node two ports above its own; the directory is then ./raftkv-follow
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) follow: Option<String>,
     /// Node i serves clients at this port + 10*i, and peers at the next port
     #[arg(long, default_value_t = 23790, value_parser = clap::value_parser!(u16).range(1..=65504))]
     pub(crate) base_port: u16,
@@ -397,15 +409,7 @@ impl ServeArgs {
         let wrong = |message: &str| ConfigError::Value(format!("{}: {message}", path.display()));
         let file =
             etcd::flags_of_file(&read_text(&path)?, &serve_command()).map_err(|message| wrong(&message))?;
-        let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(file.flags);
-        let cli = Cli::try_parse_from(args).map_err(|error| {
-            let message = error.to_string();
-            let line = message.lines().next().unwrap_or_default();
-            wrong(line.trim_start_matches("error: "))
-        })?;
-        let Command::Serve(mut args) = cli.command else {
-            return Err(wrong("it does not configure a server"));
-        };
+        let (mut args, log_format) = Self::of_flags(file.flags).map_err(|message| wrong(&message))?;
         (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
         args.self_healing = self.self_healing.or(args.self_healing);
         let args = Self {
@@ -418,9 +422,22 @@ impl ServeArgs {
             follow: if self.follow.source.urls().is_empty() { args.follow.clone() } else { self.follow },
             client_threads: self.client_threads.or(args.client_threads),
             memory_bytes: self.memory_bytes.or(args.memory_bytes),
-            ..*args
+            ..args
         };
-        Ok((args, cli.global.log_format))
+        Ok((args, log_format))
+    }
+
+    /// Parses flags that do not come from the command line. Also returns the format of the log.
+    pub(crate) fn of_flags(flags: Vec<String>) -> Result<(Self, Option<LogFormat>), String> {
+        let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(flags);
+        let cli = Cli::try_parse_from(args).map_err(|error| {
+            let message = error.to_string();
+            message.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+        })?;
+        match cli.command {
+            Command::Serve(args) => Ok((*args, cli.global.log_format)),
+            _ => Err("it does not configure a server".to_owned()),
+        }
     }
 
     /// Whether the members follow from etcd's options and defaults. They do if there is neither a configuration file, nor

@@ -18,7 +18,7 @@ use raft::net::RealNet;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::{GlobalArgs, LocalArgs};
+use crate::cli::{GlobalArgs, LocalArgs, SourceArgs};
 use crate::commands::answers::{ask, leader};
 use crate::config::LogFormat;
 use crate::failure::Failure;
@@ -73,6 +73,53 @@ fn peer_address(base_port: u16, id: u16) -> String {
     format!("127.0.0.1:{}", base_port + 10 * id + 1)
 }
 
+fn front_address(base_port: u16, id: u16) -> String {
+    format!("127.0.0.1:{}", base_port.saturating_add(10 * id + 2))
+}
+
+/// The URL of the etcd in `--follow`.
+fn source_url(args: &LocalArgs) -> Option<String> {
+    let address = args.follow.as_deref()?.trim();
+    Some(if address.contains("://") { address.to_owned() } else { format!("http://{address}") })
+}
+
+/// The flags that make a node follow etcd, if that is wanted.
+fn follow_flags(args: &LocalArgs, id: u16) -> Vec<String> {
+    let flags = |source| {
+        [format!("--source={source}"), format!("--front=http://{}", front_address(args.base_port, id))]
+    };
+    source_url(args).into_iter().flat_map(flags).collect()
+}
+
+/// Fails unless the etcd in `--follow` answers a client without a certificate or a user.
+async fn check_source(url: String) -> Result<(), Failure> {
+    let advice =
+        "`raftkv local --follow` needs an etcd without TLS and users; for others, see `raftkv adopt`";
+    if url.starts_with("https://") {
+        return Err(Failure::NotDone(advice.to_owned()));
+    }
+    let source = crate::source::connect(&SourceArgs { source: vec![url], ..SourceArgs::default() })?;
+    match etcd::internal::Inspection::of(&source).await {
+        Ok(_) => Ok(()),
+        Err(problem) if problem.is_login_refused() => Err(Failure::NotDone(advice.to_owned())),
+        Err(problem) => Err(Failure::NotDone(problem.to_string())),
+    }
+}
+
+/// The commands for a cut and the way back. etcd keeps its own address, so only clients of the fronts are switched.
+fn cut_commands(base_port: u16) -> String {
+    let fronts: Vec<String> = (1..=NODES).map(|id| front_address(base_port, id)).collect();
+    format!(
+        "export ETCDCTL_ENDPOINTS={}\n\
+         These fronts lead to etcd until the cut, and to raftkv afterwards. Let all clients use them: a write at etcd's own address \
+         ends the way back.\n\
+         raftkv status                      # which side takes writes\n\
+         raftkv cut --skip-address-check    # switch to raftkv\n\
+         raftkv cut back                    # return to etcd, with every write",
+        fronts.join(",")
+    )
+}
+
 fn config_path(args: &LocalArgs, id: u16) -> PathBuf {
     args.data_dir.join(format!("n{id}.toml"))
 }
@@ -100,7 +147,7 @@ fn start(args: &LocalArgs, log_format: LogFormat, id: u16) -> Result<Node, Failu
     let failed = |error: std::io::Error| Failure::NotDone(format!("cannot start node n{id}: {error}"));
     let config = write_config(args, id)?;
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    command.args(["serve", "--stop-with-stdin", "--config"]).arg(&config);
+    command.args(["serve", "--stop-with-stdin", "--config"]).arg(&config).args(follow_flags(args, id));
     command.arg("--log-format").arg(log_format.to_string());
     // Variables for one server of etcd are not meant for three nodes.
     for (variable, _) in std::env::vars_os() {
@@ -123,9 +170,13 @@ fn start(args: &LocalArgs, log_format: LogFormat, id: u16) -> Result<Node, Failu
 }
 
 /// The command that starts a node again.
-fn restart_command(config: &Path) -> String {
+fn restart_command(args: &LocalArgs, id: u16) -> String {
     let program = std::env::args().next().unwrap_or_else(|| "raftkv".to_owned());
-    format!("{} serve --config {}", quoted(&program), quoted(&config.display().to_string()))
+    let config = config_path(args, id).display().to_string();
+    let words = [program, "serve".to_owned(), "--config".to_owned(), config]
+        .into_iter()
+        .chain(follow_flags(args, id));
+    words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
 }
 
 /// The last line of a failed node's log.
@@ -137,7 +188,7 @@ fn last_log_line(config: &Path) -> String {
 }
 
 /// Quotes a word for the shell, if necessary.
-fn quoted(word: &str) -> String {
+pub(crate) fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+,:=@%".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
@@ -178,6 +229,8 @@ struct ClusterMonitor {
     /// The leader's id and term.
     leader: Option<(u64, u64)>,
     is_ready: bool,
+    /// With `--follow`, what the user can do next.
+    cut_commands: Option<String>,
     /// When a node answered last.
     answered_at: Monotonic,
     /// Nodes that exited without an error: id, time, and the command that starts them again.
@@ -185,7 +238,8 @@ struct ClusterMonitor {
 }
 
 impl ClusterMonitor {
-    fn new(base_port: u16) -> Result<Self, Failure> {
+    fn new(args: &LocalArgs) -> Result<Self, Failure> {
+        let base_port = args.base_port;
         let endpoints: Vec<_> = (1..=NODES).map(|id| client_address(base_port, id)).collect();
         let options = ClientOptions {
             request_timeout: POLL_TIMEOUT,
@@ -195,7 +249,16 @@ impl ClusterMonitor {
         };
         let client = Client::new(Arc::new(RealClock), Arc::new(RealNet), endpoints.clone(), options)?;
         let answered_at = RealClock.now();
-        Ok(Self { client, endpoints, leader: None, is_ready: false, answered_at, exited: Vec::new() })
+        let cut_commands = args.follow.as_ref().map(|_| cut_commands(base_port));
+        Ok(Self {
+            client,
+            endpoints,
+            leader: None,
+            is_ready: false,
+            cut_commands,
+            answered_at,
+            exited: Vec::new(),
+        })
     }
 
     /// Waits a little, then asks the nodes and prints what has changed.
@@ -217,9 +280,10 @@ impl ClusterMonitor {
             let members = self.client.members().await.unwrap_or_default();
             let members: Vec<_> = members.into_iter().map(|member| member.client).collect();
             let endpoints = if members.is_empty() { self.endpoints.join(",") } else { members.join(",") };
+            let for_etcdctl =
+                self.cut_commands.take().unwrap_or_else(|| format!("export ETCDCTL_ENDPOINTS={endpoints}"));
             report(&format!(
-                "READY. For commands in other terminals:\nexport RAFTKV_ENDPOINTS={endpoints}\n\
-                 export ETCDCTL_ENDPOINTS={endpoints}"
+                "READY. For commands in other terminals:\nexport RAFTKV_ENDPOINTS={endpoints}\n{for_etcdctl}"
             ));
             report(&format!("in a browser: http://{}/ui", endpoints.split(',').next().unwrap_or_default()));
         }
@@ -284,7 +348,7 @@ pub(crate) async fn local(args: LocalArgs, global: &GlobalArgs) -> Result<ExitCo
         eprintln!("{warning}");
     }
     let mut signals = StopSignals::new()?;
-    let mut monitor = ClusterMonitor::new(args.base_port)?;
+    let mut monitor = ClusterMonitor::new(&args)?;
     let mut nodes = Vec::new();
     let result =
         run(&args, global.log_format.unwrap_or_default(), &mut signals, &mut monitor, &mut nodes).await;
@@ -293,9 +357,11 @@ pub(crate) async fn local(args: LocalArgs, global: &GlobalArgs) -> Result<ExitCo
 }
 
 /// Fails if a port is in use. Otherwise, another cluster there could be taken for this one.
-fn check_ports(base_port: u16) -> Result<(), Failure> {
+fn check_ports(args: &LocalArgs) -> Result<(), Failure> {
+    let base_port = args.base_port;
     let addresses = (1..=NODES).flat_map(|id| [client_address(base_port, id), peer_address(base_port, id)]);
-    for address in addresses {
+    let fronts = (1..=NODES).filter(|_| args.follow.is_some()).map(|id| front_address(base_port, id));
+    for address in addresses.chain(fronts) {
         std::net::TcpListener::bind(&address).map_err(|error| {
             let remedy = "choose other ports with --base-port, or stop what uses them";
             Failure::NotDone(format!("cannot listen on {address}: {error}; {remedy}"))
@@ -312,7 +378,10 @@ async fn run(
     monitor: &mut ClusterMonitor,
     nodes: &mut Vec<Node>,
 ) -> Result<(), Failure> {
-    check_ports(args.base_port)?;
+    check_ports(args)?;
+    if let Some(url) = source_url(args) {
+        check_source(url).await?;
+    }
     for id in 1..=NODES {
         nodes.push(start(args, log_format, id)?);
     }
@@ -331,13 +400,13 @@ async fn run(
                     return Err(Failure::NotDone(format!("node n{id} did not start: {reason}")));
                 }
                 if status.success() {
-                    monitor.exited.push((id, RealClock.now(), restart_command(&config)));
+                    monitor.exited.push((id, RealClock.now(), restart_command(args, id)));
                     continue;
                 }
                 if !reason.is_empty() {
                     report(&reason);
                 }
-                report(&format!("start n{id} again: {}", restart_command(&config)));
+                report(&format!("start n{id} again: {}", restart_command(args, id)));
             }
             () = monitor.poll() => {
                 // The nodes may run although their first processes have exited, because users started them again.

@@ -1,11 +1,13 @@
 //! The commands other than `serve`, and the client that they share.
 
+pub(crate) mod adopt;
 pub(crate) mod answers;
 pub(crate) mod bench;
 pub(crate) mod check;
 pub(crate) mod condition;
 pub(crate) mod conflict;
 pub(crate) mod diagnosis;
+mod fronts;
 mod health;
 pub(crate) mod keys;
 pub(crate) mod lease;

@@ -322,6 +322,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
             "another store takes the writes; the new cluster takes none until `raftkv promote`".to_owned(),
         )
     }));
+    lines.extend(kv::internal::had_way_back(plan).then(|| ("source", newer_writes_in_source(last))));
     if let Some(entry) = plan.destroyed {
         let index = entry.index;
         lines.push(("lost", format!("entries up to {index} were in damaged files, and may be acknowledged writes after revision {last}")));
@@ -351,6 +352,16 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     lines
 }
 
+/// The way back has replayed the writes into the source, and a recovery ends that for good.
+fn newer_writes_in_source(kept: u64) -> String {
+    format!(
+        "the way back was open, so etcd may have acknowledged writes after revision {kept}; `etcdctl --endpoints=SOURCE endpoint \
+         status -w fields` shows its revision, where SOURCE is the URL in --source. If that is higher, take etcd's data instead of \
+         recovering: stop all members of raftkv, revoke the leases in etcd whose ids begin with 726b76, and start the members with \
+         empty data directories"
+    )
+}
+
 fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
     let point = |point: Point| json!({"index": point.entry.index.0, "term": point.entry.term.0, "revision": point.revision});
     let survivor = |survivor: &SurvivorReport| {
@@ -371,6 +382,7 @@ fn json(plan: &Plan, new_cluster: Option<ClusterId>) -> Value {
         "kept": point(plan.last),
         "complete": is_complete(plan) && plan.skipped.is_empty(),
         "closed": plan.is_copy,
+        "source_may_be_newer": kv::internal::had_way_back(plan),
         "lost_up_to_index": plan.destroyed.map(|entry| entry.index.0),
         "lost_values": plan.lost.iter().map(damaged_version).collect::<Value>(),
         "skipped_entries": plan.skipped.iter().map(|index| index.0).collect::<Value>(),

@@ -18,7 +18,7 @@ use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint}
 use crate::commands::member::{Names, lease_json, lease_text};
 use crate::commands::survey::{Side, Survey};
 use crate::commands::upgrade::{self, Releases};
-use crate::commands::{health, switch, yes_if, zones};
+use crate::commands::{fronts, health, switch, yes_if, zones};
 use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::table::aligned;
@@ -41,8 +41,9 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let names = Names::of_members(members, cluster);
     let answering: Vec<_> =
         answers.iter().filter(|it| it.report.is_ok()).map(|it| it.endpoint.clone()).collect();
-    let following = switch::report(&answering, false, global).await.map(|(report, _)| report).ok();
-    let following = following.filter(|report| !report.summary.is_empty());
+    let following =
+        switch::newest_report(&answering, global).await.filter(|report| !report.summary.is_empty());
+    let fronts = if following.is_some() { fronts::reports(&answering, global).await } else { Vec::new() };
     if global.json {
         let mut all = json(answers, &releases, &conditions, &health, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
@@ -50,6 +51,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         all["other_clusters"] = others.iter().map(Side::json).collect();
         all["not_started"] = not_started(answers, members).map(|member| json_id(member.id.0)).collect();
         all["following"] = following.as_ref().map(switch::json).into();
+        all["fronts"] = fronts::json(&fronts);
         print_json(&all)?;
     } else {
         print(table(answers, &releases, &conditions, &health, &names).trim_end().as_bytes())?;
@@ -61,6 +63,10 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         let mut lines =
             following.iter().flat_map(|report| std::iter::once(&report.summary).chain(&report.problems));
         lines.try_for_each(|line| print(terminal::message(line).as_bytes()))?;
+        fronts
+            .iter()
+            .flat_map(fronts::lines)
+            .try_for_each(|line| print(terminal::message(&line).as_bytes()))?;
         if leader(answers).is_none() {
             print(no_leader(answers, members, global).await.as_bytes())?;
         }
@@ -70,7 +76,8 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
     let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
-    let reaches_source = following.is_none_or(|report| report.problems.is_empty());
+    let reaches_source = following.is_none_or(|report| report.problems.is_empty())
+        && fronts.iter().all(|front| front.problems.is_empty());
     let has_problem =
         condition::has_damage(&conditions) || health.members.values().any(|it| !it.can(Ability::Store));
     Ok(yes_if(reaches_source && has_leader && has_majority && all_answer && is_one_cluster && !has_problem))

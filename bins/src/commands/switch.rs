@@ -6,13 +6,14 @@ use std::time::Duration;
 use etcd::proto::raftkvpb::follow_client::FollowClient;
 use etcd::proto::raftkvpb::switch_request::Action;
 use etcd::proto::raftkvpb::switch_response::Outcome;
-use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, SwitchRequest, SwitchResponse};
-use futures_util::future::select_ok;
+use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, FrontReport, SwitchRequest, SwitchResponse};
+use futures_util::future::{join_all, select_ok};
 use raft::clock::{Clock, RealClock, sleep};
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::cli::{CutArgs, CutCommand, GlobalArgs, StandbyArgs, SwitchArgs};
+use crate::commands::fronts;
 use crate::commands::login::{channel, log_in, with_token};
 use crate::failure::{Failure, NEGATIVE};
 use crate::output::{print, print_json, terminal};
@@ -20,6 +21,8 @@ use crate::output::{print, print_json, terminal};
 /// How long the cluster may take for its checks and the switch, and then to agree on the outcome.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// etcd's client waits about a second before it connects again.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) async fn cut(args: &CutArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
@@ -31,6 +34,7 @@ pub(crate) async fn cut(args: &CutArgs, global: &GlobalArgs) -> Result<ExitCode,
     let request = SwitchRequest {
         action: action.into(),
         skip_address_check: args.skip_address_check,
+        accept_loss: args.accept_differences,
         ..Default::default()
     };
     switch(request, args.switch, global.clone()).await
@@ -42,32 +46,42 @@ pub(crate) async fn promote(args: &StandbyArgs, global: &GlobalArgs) -> Result<E
     switch(request, args.switch, global.clone()).await
 }
 
-/// The report of the first of these endpoints that has one, and that endpoint.
-pub(crate) async fn report(
-    endpoints: &[String],
+async fn ask_for_report(
+    endpoint: &str,
     confirmed: bool,
     global: &GlobalArgs,
-) -> Result<(FollowReport, String), Failure> {
-    let ask = |endpoint: &String| {
-        let endpoint = endpoint.clone();
-        Box::pin(async move {
-            let mut client = FollowClient::new(channel(global, &endpoint, global.timeout)?);
-            match client.report(FollowReportRequest { confirmed }).await {
-                Ok(report) => Ok((report.into_inner(), endpoint)),
-                Err(status) if status.code() == Code::Unimplemented => Err(Failure::NotDone(format!(
-                    "{endpoint} is not raftkv 0.3.0 or later; give --endpoints the members' own addresses, not those of their fronts"
-                ))),
-                Err(status) => Err(Failure::NotDone(format!(
-                    "no majority of the cluster answers ({endpoint}: {})",
-                    status.message()
-                ))),
-            }
-        })
-    };
-    if endpoints.is_empty() {
+) -> Result<FollowReport, Failure> {
+    let mut client = FollowClient::new(channel(global, endpoint, global.timeout)?);
+    match client.report(FollowReportRequest { confirmed }).await {
+        Ok(report) => Ok(report.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Err(Failure::NotDone(format!(
+            "{endpoint} is not raftkv 0.3.0 or later; give --endpoints the members' own addresses, not those of their fronts"
+        ))),
+        Err(status) => Err(Failure::NotDone(format!(
+            "no majority of the cluster answers ({endpoint}: {})",
+            status.message()
+        ))),
+    }
+}
+
+/// The first report that a majority confirms, and its endpoint.
+async fn confirmed_report(global: &GlobalArgs) -> Result<(FollowReport, &str), Failure> {
+    if global.endpoints.is_empty() {
         return Err(Failure::NotDone("no endpoint is given".to_owned()));
     }
-    select_ok(endpoints.iter().map(ask)).await.map(|(answer, _)| answer)
+    let asking = global.endpoints.iter().map(|endpoint| {
+        Box::pin(async move { Ok((ask_for_report(endpoint, true, global).await?, endpoint.as_str())) })
+    });
+    select_ok(asking).await.map(|(answer, _)| answer)
+}
+
+/// The report that knows most. A member that is empty or cut off answers first, but has only its own view.
+pub(crate) async fn newest_report(endpoints: &[String], global: &GlobalArgs) -> Option<FollowReport> {
+    let reports = join_all(endpoints.iter().map(|endpoint| ask_for_report(endpoint, false, global))).await;
+    reports
+        .into_iter()
+        .flatten()
+        .max_by_key(|report| (report.turn, report.contact.is_some(), report.revision))
 }
 
 /// A report as a part of a command's JSON.
@@ -136,7 +150,7 @@ async fn switch(
 ) -> Result<ExitCode, Failure> {
     let (deadline, mut told) = (RealClock.now() + args.wait, Vec::new());
     loop {
-        let (before, endpoint) = report(&global.endpoints, true, &global).await?;
+        let (before, endpoint) = confirmed_report(&global).await?;
         if has_arrived(request.action(), &before) {
             let lines = vec!["there is nothing to do".to_owned()];
             return show(
@@ -146,7 +160,7 @@ async fn switch(
             );
         }
         (request.turn, request.dry_run) = (before.turn, args.dry_run);
-        let response = ask(request, &endpoint, &global).await?;
+        let mut response = ask(request, endpoint, &global).await?;
         let why = response.lines.join("; ");
         match response.outcome() {
             Outcome::NotYet if RealClock.now() < deadline => {
@@ -161,7 +175,14 @@ async fn switch(
                 let state = if before.summary.is_empty() { side(&before) } else { &before.summary };
                 return Err(Failure::NotDone(format!("{why}. Nothing has changed: {state}")));
             }
-            Outcome::Ready | Outcome::NeedsConsent => return show(&response, &before, &global),
+            Outcome::Ready | Outcome::NeedsConsent => {
+                if request.action() == Action::Cut {
+                    response
+                        .lines
+                        .extend(fronts::unread_settings(&fronts::reports(&global.endpoints, &global).await));
+                }
+                return show(&response, &before, &global);
+            }
             Outcome::Done | Outcome::Interrupted => return conclude(request, response, &global).await,
         }
     }
@@ -175,7 +196,7 @@ async fn conclude(
 ) -> Result<ExitCode, Failure> {
     let (deadline, why) = (RealClock.now() + SETTLE_TIMEOUT, response.lines.join("; "));
     let after = loop {
-        match report(&global.endpoints, true, global).await {
+        match confirmed_report(global).await {
             Ok((after, _)) if !is_switching(&after) => break after,
             _ if RealClock.now() < deadline => sleep(&RealClock, PAUSE).await,
             _ if response.outcome() == Outcome::Done => {
@@ -195,6 +216,13 @@ async fn conclude(
         if response.outcome() != Outcome::Done {
             response = SwitchResponse { outcome: Outcome::Done.into(), ..Default::default() };
         }
+        if matches!(request.action(), Action::Cut | Action::Back) {
+            let fronts = wait_for_clients(global.clone()).await;
+            response
+                .lines
+                .extend(fronts::unread_settings(&fronts).filter(|_| request.action() == Action::Cut));
+            response.lines.extend(fronts::returns(&fronts));
+        }
         return show(&response, &after, global);
     }
     Err(
@@ -211,6 +239,20 @@ async fn conclude(
             }
         },
     )
+}
+
+/// The reports of the fronts, once their clients have had time to connect again.
+async fn wait_for_clients(mut global: GlobalArgs) -> Vec<FrontReport> {
+    // Without a token, the reports only lack the hosts.
+    global.token = log_in(&global).await.unwrap_or_default();
+    let deadline = RealClock.now() + RETURN_TIMEOUT;
+    loop {
+        let fronts = fronts::reports(&global.endpoints, &global).await;
+        if fronts::have_all_returned(&fronts) || RealClock.now() >= deadline {
+            return fronts;
+        }
+        sleep(&RealClock, PAUSE).await;
+    }
 }
 
 fn show(response: &SwitchResponse, report: &FollowReport, global: &GlobalArgs) -> Result<ExitCode, Failure> {

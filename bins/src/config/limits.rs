@@ -61,7 +61,7 @@ impl Default for Timeouts {
 }
 
 /// The possible values of `limits.request_bytes`.
-pub(crate) const REQUEST_BYTES: RangeInclusive<u64> = 1 << 10..=8 << 20;
+pub(crate) const REQUEST_BYTES: RangeInclusive<u64> = 1 << 10..=kv::internal::REQUEST_BYTES_CEILING;
 
 /// Limits. The defaults fit a small server. [`DiskLimits`](super::DiskLimits) and
 /// [`MemoryLimits`](super::MemoryLimits) have those of optional limits.

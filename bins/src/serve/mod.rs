@@ -39,7 +39,9 @@ use tokio::io::AsyncReadExt;
 use crate::cli::{GlobalArgs, ServeArgs};
 use crate::commands::local::StopSignals;
 use crate::commands::recover::{data_dir, dir_to_recover};
-use crate::config::{Addresses, NodeConfig, StoreChoice, TICK, Tls, listen_addresses};
+use crate::config::{
+    Addresses, ConfigError, LogFormat, NodeConfig, StoreChoice, TICK, Tls, listen_addresses,
+};
 use crate::failure::Failure;
 use crate::net::{NodeNet, PeerNet, on_threads};
 use crate::owner::with_denied_file;
@@ -261,18 +263,17 @@ pub(crate) fn directory_bytes(dir: &Path) -> u64 {
 struct StopRequest {
     signals: StopSignals,
     with_stdin: bool,
+    has_come: bool,
 }
 
 impl StopRequest {
     async fn wait(&mut self) {
-        if !self.with_stdin {
-            return self.signals.next().await;
-        }
         tokio::select! {
             biased;
             () = self.signals.next() => {}
-            () = stdin_ends() => {}
+            () = stdin_ends(), if self.with_stdin => {}
         }
+        self.has_come = true;
     }
 }
 
@@ -296,20 +297,19 @@ fn warn_about_data_dir(dir: &Path) {
     }
 }
 
-/// Reads all settings, starts the log, and warns of doubtful ones. Also returns the member whose data the directory has.
+/// The member whose data the directory has, if the flags name one.
+fn member_in_data_dir(args: &ServeArgs) -> Result<Option<NodeId>, Failure> {
+    let Some(dir) = args.data_dir() else { return Ok(None) };
+    member_id::of(&dir).map_err(|failure| with_denied_file(failure, &dir))
+}
+
+/// Reads all settings, starts the log, and warns of doubtful ones. `defaults` is the result of checking etcd's defaults.
 fn configure(
-    args: ServeArgs,
-    global: &GlobalArgs,
-) -> Result<(ServeArgs, NodeConfig, Option<raft::core::NodeId>), Failure> {
-    let (args, log_format) = args.with_config_file(global.log_format)?;
-    // The next step fills in the default directory. The result is judged once the member is known.
-    let defaults = args.check_etcd_defaults();
-    let args = args.after_restore()?;
-    let member = args
-        .data_dir()
-        .map(|dir| member_id::of(&dir).map_err(|failure| with_denied_file(failure, &dir)))
-        .transpose()?
-        .flatten();
+    args: &ServeArgs,
+    log_format: Option<LogFormat>,
+    member: Option<NodeId>,
+    defaults: Result<(), ConfigError>,
+) -> Result<NodeConfig, Failure> {
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
@@ -324,7 +324,7 @@ fn configure(
         let url = address::url(address, "http");
         tracing::warn!("{url} serves keys without TLS, so clients need no certificate there");
     }
-    Ok((args, config, member))
+    Ok(config)
 }
 
 pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
@@ -334,20 +334,52 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
             format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::version::VERSION);
         return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
-    let (args, config, member) = configure(args, global)?;
-    let mut stop = StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin };
+    let (args, log_format) = args.with_config_file(global.log_format)?;
+    // The next step fills in the default directory. The result is judged once the member is known.
+    let defaults = args.check_etcd_defaults();
+    let args = args.after_restore()?;
+    let mut stop =
+        StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin, has_come: false };
+    let member = match member_in_data_dir(&args) {
+        Ok(member) => member,
+        Err(failure) => {
+            if let Ok(Some(front)) = follow::start_front_alone(&args.follow).await {
+                crate::log(log_format.unwrap_or_default(), "info");
+                follow::outlive_member(&front, &failure.to_string(), &mut stop).await;
+            }
+            return Err(failure);
+        }
+    };
+    let config = configure(&args, log_format, member, defaults)?;
     let mut nets = Nets::new(&config)?;
-    let following =
-        follow::start(&args, &config, (&mut nets.clients, nets.client_credentials.clone())).await?;
+    let following = follow::start(&args, &config, &mut nets.clients, nets.client_credentials.clone()).await?;
+    let front = following.as_ref().and_then(|following| following.front.clone());
+    let outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)).await;
+    if let Some(front) = front.filter(|_| !stop.has_come) {
+        let why = outcome.as_ref().map_or_else(Failure::to_string, |_| "it was removed".to_owned());
+        follow::outlive_member(&front, &why, &mut stop).await;
+    }
+    outcome
+}
+
+/// Runs the nodes of this process, one after the other. `member` is the one whose data the directory has.
+async fn run_member(
+    args: &ServeArgs,
+    config: &NodeConfig,
+    member: Option<NodeId>,
+    nets: Nets,
+    following: Option<etcd::follow::Setup>,
+    stop: &mut StopRequest,
+) -> Result<ExitCode, Failure> {
     let metrics = etcd::Metrics::default();
-    let backups = backups::Backups::new(&config, member.is_some(), &metrics)?;
+    let backups = backups::Backups::new(config, member.is_some(), &metrics)?;
     let issuer = args.etcd.jwt_options().and_then(jwt::issuer);
     let root = args.start.root_password_file.as_deref().map(RootPassword::read).transpose()?;
-    let intent = intent::of(&args, &config)?;
+    let intent = intent::of(args, config)?;
     if intent.recover.is_none() && member.is_none() {
-        intent::expect_restored_members(&config)?;
+        intent::expect_restored_members(config)?;
     }
-    let mut setup = setup(&config, seed()?, &nets, metrics);
+    let mut setup = setup(config, seed()?, &nets, metrics);
     if let Some(issuer) = issuer {
         setup.server.front_end = setup.server.front_end.map(|make| jwt::accept(issuer, make));
     }
@@ -361,15 +393,15 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         }
         setup.server.front_end = setup.server.front_end.map(|make| following.add_to(make));
     }
-    let disk = Arc::new(CountingDisk { disk: Arc::new(RealDisk), data_dir: config.data_dir.clone() });
+    let disk = Arc::new(CountingDisk { disk: follow::disk(&args.follow), data_dir: config.data_dir.clone() });
     let environment = Environment { net: nets.peers, disk, ..Environment::real() };
     let (dir_to_recover, temporary_dir) = match intent.recover {
         Some(_) => dir_to_recover(&config.data_dir, None, |line| tracing::warn!("{line}"))?,
         None => (data_dir(&config.data_dir), None),
     };
     let process = Process {
-        args: &args,
-        config: &config,
+        args,
+        config,
         backups,
         root,
         lookout: lookout(&intent, &setup, environment.clone()),
@@ -380,9 +412,10 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let ended = kv::internal::supervise(intent, &setup, &environment, &process, Box::pin(stop.wait())).await;
     process.flush_journal().await;
     crate::owner::give_marker_to_owner(&config.data_dir);
+    let has_front = !args.follow.front_urls().is_empty();
     let outcome = match ended {
-        Ok(reason) => outcome::exit_code(&reason, &config),
-        Err(failure) => Err(outcome::explain(failure, &config)),
+        Ok(reason) => outcome::exit_code(&reason, config, has_front),
+        Err(failure) => Err(outcome::explain(failure, config, has_front)),
     };
     outcome.map_err(|failure| with_denied_file(failure, &config.data_dir))
 }

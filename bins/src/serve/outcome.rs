@@ -11,7 +11,11 @@ use crate::cli::is_restored;
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
-pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<ExitCode, Failure> {
+pub(super) fn exit_code(
+    reason: &StopReason,
+    config: &NodeConfig,
+    has_front: bool,
+) -> Result<ExitCode, Failure> {
     match reason {
         StopReason::Shutdown => {
             tracing::info!("shut down");
@@ -19,7 +23,7 @@ pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<Exit
         }
         // Intended: a service manager must not restart the node.
         StopReason::Removed => {
-            tracing::warn!("{}", explain_removal(config));
+            tracing::warn!("{}", explain_removal(config, has_front));
             super::systemd::notify_ready();
             Ok(ExitCode::SUCCESS)
         }
@@ -28,7 +32,11 @@ pub(super) fn exit_code(reason: &StopReason, config: &NodeConfig) -> Result<Exit
 }
 
 /// Says why no node runs.
-pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConfig) -> Failure {
+pub(super) fn explain(
+    failure: supervisor::Failure<NodeError>,
+    config: &NodeConfig,
+    has_front: bool,
+) -> Failure {
     use supervisor::Failure::{Node, Prepare};
     match (failure, named(config)) {
         (
@@ -37,12 +45,12 @@ pub(super) fn explain(failure: supervisor::Failure<NodeError>, config: &NodeConf
                 Wiped { address, .. } | FormedWithout { address, .. } | Removed { address, .. },
             ))),
             Some((name, own)),
-        ) => cluster_exists(name, own, &address, config),
+        ) => cluster_exists(name, &how_to_add(name, own, config, has_front), &address, config),
         (failure, _) => Failure::NotDone(failure.to_string()),
     }
 }
 
-fn cluster_exists(name: &str, own: &str, other: &str, config: &NodeConfig) -> Failure {
+fn cluster_exists(name: &str, how_to_add: &str, other: &str, config: &NodeConfig) -> Failure {
     let dir = config.data_dir.display();
     if is_restored(&config.data_dir) {
         return Failure::NotDone(format!(
@@ -52,15 +60,23 @@ fn cluster_exists(name: &str, own: &str, other: &str, config: &NodeConfig) -> Fa
     }
     Failure::NotDone(format!(
         "a cluster runs at {other}, and --data-dir {dir} does not hold the data of a member. If {name} has its data \
-         elsewhere, correct --data-dir. Otherwise {}. Or start all members with --self-healing",
-        how_to_add(name, own, config)
+         elsewhere, correct --data-dir. Otherwise {how_to_add}. Or start all members with --self-healing"
     ))
 }
 
-fn how_to_add(name: &str, own: &str, config: &NodeConfig) -> String {
+fn how_to_add(name: &str, own: &str, config: &NodeConfig, has_front: bool) -> String {
+    // Through a front, the same commands would remove a member of etcd, where the names are the same.
+    let (etcdctl, warning) = if has_front {
+        (
+            "etcdctl --endpoints=RAFTKV",
+            ". RAFTKV is the --advertise-client-urls of another member of raftkv; at a front, these commands would change etcd",
+        )
+    } else {
+        ("etcdctl", "")
+    };
     format!(
-        "run `etcdctl member remove ID` if `etcdctl member list` shows {name}, then `etcdctl member add {name} \
-         --peer-urls={}`, and start it with --initial-cluster-state existing",
+        "run `{etcdctl} member remove ID` if `{etcdctl} member list` shows {name}, then `{etcdctl} member add {name} \
+         --peer-urls={}`, and start it with --initial-cluster-state existing{warning}",
         url(own, config)
     )
 }
@@ -76,7 +92,7 @@ fn named(config: &NodeConfig) -> Option<(&str, &str)> {
 }
 
 /// Says how a removed node can come back.
-fn explain_removal(config: &NodeConfig) -> String {
+fn explain_removal(config: &NodeConfig, has_front: bool) -> String {
     let Some((name, own)) = named(config) else { return StopReason::Removed.to_string() };
     let advice = match config.self_healing {
         true => "list it in --initial-cluster or its file on all members, and start it".to_owned(),
@@ -84,7 +100,7 @@ fn explain_removal(config: &NodeConfig) -> String {
             "move the files in --data-dir {} elsewhere, {}. Keep them if the cluster was recovered: they may have writes that the \
              recovery lacks",
             config.data_dir.display(),
-            how_to_add(name, own, config)
+            how_to_add(name, own, config, has_front)
         ),
     };
     format!("this node was removed from the cluster; to add {name} again, {advice}")

@@ -29,6 +29,8 @@ pub mod fuzz;
 mod gateway;
 #[cfg(not(madsim))]
 mod http;
+#[doc(hidden)]
+pub mod internal;
 mod messages;
 #[cfg(not(madsim))]
 mod monitoring;

@@ -168,6 +168,11 @@ impl Auth {
         new
     }
 
+    /// Enables authentication even without the user `root`. A copy does that when its source begins to refuse strangers.
+    pub(crate) fn enabled(self, secret: Bytes) -> Self {
+        Self { is_enabled: true, secret, ..self }
+    }
+
     /// Makes a change. A refused one changes nothing.
     pub(crate) fn change(self: &mut Arc<Self>, change: AuthChange) -> Result<(), AuthError> {
         // Readers may still use the old state.

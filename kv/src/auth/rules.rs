@@ -71,7 +71,8 @@ impl Rule {
             // Like the status, they name no key.
             ("raftkvpb.Condition", "Report") | ("raftkvpb.HealthReports", "Collect") => Self::Anyone,
 
-            ("raftkvpb.Follow", "Report") => Self::Anyone,
+            ("raftkvpb.Follow", "Report") | ("raftkvpb.Fronts", "Collect") => Self::Anyone,
+            ("raftkvpb.Fronts", "CollectWithHosts") => Self::RootOfMember,
             ("raftkvpb.Follow", "Switch" | "Fence") => Self::Root,
             ("raftkvpb.Upgrade", "Release") => Self::Anyone,
             ("raftkvpb.Upgrade", "Finish") => Self::RootOfMember,

@@ -31,6 +31,7 @@ use raft::wal::WalError;
 
 use crate::backup::{BackupError, DamagedVersion, REVISION_BUMP};
 use crate::command::Revision;
+use crate::follow::Phase;
 use crate::state_machine::KvOptions;
 use crate::store::StoreError;
 pub use check::{Finding, check};
@@ -109,6 +110,8 @@ pub struct Plan {
     pub is_copy: bool,
     /// Whether damage may have taken acknowledged entries after `last`.
     loses_log_end: bool,
+    /// Whether the source got each write for the way back, so that it may have later ones.
+    pub(crate) had_way_back: bool,
 }
 
 /// An entry of the log, and the revision after it.
@@ -369,6 +372,7 @@ fn plan(prepared: &Prepared<StoreDir>) -> Result<Plan, StoreError> {
     };
     Ok(Plan {
         loses_log_end: raft::internal::loses_log_end(&plan),
+        had_way_back: matches!(state.reader.follow().0.phase, Phase::Mirroring | Phase::Returning),
         is_copy: !state.follow().takes_writes(),
         cluster: plan.cluster,
         configuration: plan.configuration,

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
 use raft::clock::{self, BoxFuture};
 use raft::net::{BoxStream, FilteredStream, ReadFilter, Remote};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
@@ -87,8 +88,12 @@ pub(super) async fn serve(
         let _ = drained.await;
     });
     let closed = async {
-        // If the sender is gone, the server is, too.
-        let _ = phase.wait_for(|phase| *phase != Phase::Serving).await;
+        tokio::select! {
+            biased;
+            // If the sender is gone, the server is, too.
+            () = phase.wait_for(|phase| *phase != Phase::Serving).map(drop) => {}
+            () = service.dismisses_clients(), if port == Port::Clients => {}
+        }
         drop(serving);
         let _ = phase.wait_for(|phase| *phase == Phase::Closed).await;
     };

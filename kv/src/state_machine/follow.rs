@@ -187,22 +187,33 @@ fn condense(versions: &Versions, all: Changes) -> Replay {
     let lease = lease_of(&key).filter(is_revoked).map(|lease| (lease, all.changes.len()));
     // etcd refuses a transaction that puts a key into a range that it deletes.
     let put: BTreeSet<Bytes> = all.puts().map(|kv| kv.key.clone()).collect();
-    let (mut changes, mut rest) = (Vec::new(), all.changes.into_iter().peekable());
+    let mut changes = Vec::new();
+    let mut rest = all.changes.into_iter().peekable();
+    // The order that a range would give to its first key.
+    let mut next_order = 0;
     while let Some(change) = rest.next() {
-        let Change::Version { kv: KeyValue { key: first, version: 0, .. }, .. } = &change else {
+        let Change::Version { order, kv } = &change else {
             changes.push(change);
             continue;
         };
+        // If the source has changed a key twice, the orders have a gap, and the key may not have existed before.
+        let can_begin_range = kv.version == 0 && *order == next_order && before.get(&kv.key).is_some();
+        next_order = order.saturating_add(1);
+        if !can_begin_range {
+            changes.push(change);
+            continue;
+        }
+        let first = &kv.key;
         let mut last = first.clone();
         for (next, _) in before.keys(&KeyRange::From(first.clone()), Some(first)) {
-            let is_next =
-                |it: &Change| matches!(it, Change::Version { kv, .. } if kv.version == 0 && kv.key == next);
+            let is_next = |it: &Change| matches!(it, Change::Version { order, kv } if *order == next_order && kv.version == 0 && kv.key == next);
             let is_free =
                 put.range::<Bytes, _>((Bound::Excluded(&last), Bound::Included(&next))).next().is_none();
             if !is_free || rest.next_if(is_next).is_none() {
                 break;
             }
             last = next;
+            next_order += 1;
         }
         changes.push(if last == *first {
             change

@@ -11,7 +11,7 @@ use super::range::pair;
 use super::{KvOptions, KvStateMachine};
 use crate::auth::Auth;
 use crate::backup::{State, Version};
-use crate::command::{Caller, Operation, Revision};
+use crate::command::{Caller, Operation, Refusal, Response, Revision};
 use crate::store::row::Position;
 use crate::store::{MemoryDisk, StoreError, StoreKind};
 
@@ -57,8 +57,19 @@ impl Sequel {
     /// # Errors
     /// The store in memory has failed.
     pub fn operate(&mut self, caller: &Caller, operation: Operation) -> Result<(), StoreError> {
+        self.operate_or_refuse(caller, operation).map(drop)
+    }
+
+    pub(crate) fn operate_or_refuse(
+        &mut self,
+        caller: &Caller,
+        operation: Operation,
+    ) -> Result<Option<Refusal>, StoreError> {
         let versions = self.machine.shared.lock().versions.clone();
-        self.machine.operate(&versions, caller, operation, Ok(Default::default()), 0).map(drop)
+        match self.machine.operate(&versions, caller, operation, Ok(Default::default()), 0)? {
+            (Response::Refused(refusal), _) => Ok(Some(refusal)),
+            _ => Ok(None),
+        }
     }
 
     /// Brings the backup's state up to date, and returns the new versions.

@@ -131,6 +131,8 @@ names! {
     RESTORED_MEMBERS = "members", "restore/{}", "recovery", Record;
     /// The next `members`, while it is written.
     RESTORED_MEMBERS_STAGED = "members.tmp", "restore/{}", "recovery", Temporary;
+    /// The members of the etcd that was migrated, as `NAME=URL` on each line. They count if the flags of the first start list only some of them.
+    ETCD_MEMBERS = "etcd-members", "restore/{}", "recovery", Record;
     /// The other members' addresses before a recovery, one on each line. Its first start looks there for their majority.
     FORMER_PEERS = "former-peers", "restore/{}", "recovery", Record;
     /// The values of a backup in format 1, while they are sorted.

@@ -165,7 +165,8 @@ pub fn is_operators_file(name: &str) -> bool {
     let is_own = super::named(name).is_some()
         || name.ends_with(datadir::SNAPSHOT_STAGED_SUFFIX)
         || name.ends_with(datadir::SNAPSHOT_WRONG_SUFFIX)
-        || [datadir::LINKS, datadir::RESTORED_MEMBERS, datadir::FORMER_PEERS].contains(&name);
+        || [datadir::LINKS, datadir::RESTORED_MEMBERS, datadir::ETCD_MEMBERS, datadir::FORMER_PEERS]
+            .contains(&name);
     !is_own && !crate::mutant!("kept-backup-removed")
 }
 

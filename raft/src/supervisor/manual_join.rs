@@ -130,8 +130,8 @@ async fn ask_for_id(
             logged = Some(now);
             let urls: Vec<_> = address::split(&own.address).map(|it| address::url(it, "http")).collect();
             tracing::info!(
-                "waiting until the cluster has added this member (`etcdctl member add {} --peer-urls={}`); a new \
-                 cluster needs --initial-cluster-state new instead: {}",
+                "waiting until the cluster has added this member (`etcdctl member add {} --peer-urls={}`, with \
+                 --endpoints at a member's own client address); a new cluster needs --initial-cluster-state new instead: {}",
                 (supervisor.naming.read)(&own.context),
                 urls.join(","),
                 reasons.join("; ")

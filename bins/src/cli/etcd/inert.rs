@@ -152,6 +152,11 @@ const ONLY_OFF: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// Why a flag changes nothing, if that is so.
+pub(super) fn reason(flag: &str) -> Option<&'static str> {
+    WITHOUT_EFFECT.iter().chain(ONLY_OFF).find(|(_, flags)| flags.contains(&flag)).map(|(reason, _)| *reason)
+}
+
 /// Accepts an empty value, and those that mean false.
 fn only_off(otherwise: &'static str) -> ValueParser {
     ValueParser::new(move |text: &str| {

@@ -77,6 +77,7 @@ impl RestoredMembers {
         if is_restored(data_dir) {
             return Ok(());
         }
+        remove::file(&RealDisk, &restore_dir(data_dir).join(datadir::ETCD_MEMBERS), Replacement::NoData)?;
         remove::file(&RealDisk, &Self::path(data_dir), Replacement::NoData).map(drop)
     }
 
@@ -100,14 +101,58 @@ impl RestoredMembers {
     }
 }
 
+/// Notes the members of an etcd that is migrated, durably. `list` has the form of `--initial-cluster`.
+pub(crate) fn store_members_of_etcd(data_dir: &Path, list: &str) -> io::Result<()> {
+    let dir = restore_dir(data_dir);
+    RealDisk.create_dir_all(&dir)?;
+    let lines = list.replace(',', "\n") + "\n";
+    datadir::replace(
+        &RealDisk,
+        &dir,
+        datadir::RESTORED_MEMBERS_STAGED,
+        &[datadir::ETCD_MEMBERS],
+        lines.as_bytes(),
+    )
+}
+
+/// The list from [`store_members_of_etcd`], if the directory has a migrated state with which no node has started yet.
+pub(crate) fn load_members_of_etcd(data_dir: &Path) -> Result<Option<String>, ConfigError> {
+    let path = restore_dir(data_dir).join(datadir::ETCD_MEMBERS);
+    if !is_restored(data_dir) || !path.exists() {
+        return Ok(None);
+    }
+    Ok(Some(crate::config::read_text(&path)?.lines().collect::<Vec<_>>().join(",")))
+}
+
 impl EtcdArgs {
+    /// etcd ignores `--initial-cluster` once it has data, so the flag often lists only the members that existed when this one
+    /// joined. With such flags, each copy of a migrated directory would form a cluster of its own. So etcd's members replace them.
+    fn follow_migration(&mut self, data_dir: &Path) -> Result<(), ConfigError> {
+        let Some(list) = load_members_of_etcd(data_dir)? else { return Ok(()) };
+        let of_etcd = Self { initial_cluster: Some(list.clone()), ..Self::default() }.listed()?;
+        let mut listed = self.listed()?;
+        if !self.has_list() {
+            listed.insert(self.name().to_owned(), self.own_peer_urls()?);
+        }
+        let was_in_etcd = |(name, urls): (&String, &String)| {
+            of_etcd.get(name).is_some_and(|old| raft::address::overlap(old, urls))
+        };
+        let is_outdated = listed.len() < of_etcd.len() && listed.iter().all(was_in_etcd);
+        if is_outdated && self.force_new_cluster != Some(true) {
+            self.initial_cluster = Some(list.clone());
+            self.initial_cluster_file = None;
+            self.replaced_list = Some((restore_dir(data_dir).join(datadir::ETCD_MEMBERS), list));
+        }
+        Ok(())
+    }
+
     /// Makes a node that was restored into `data_dir` form a cluster, with the members that the restore has named.
     pub(crate) fn follow_restore(&mut self, data_dir: &Path, heals: bool) -> Result<(), ConfigError> {
         if !is_restored(data_dir) {
             return Ok(());
         }
         self.initial_cluster_state = Some(ClusterState::New);
-        let Some(members) = RestoredMembers::load(data_dir)? else { return Ok(()) };
+        let Some(members) = RestoredMembers::load(data_dir)? else { return self.follow_migration(data_dir) };
         let restore = NamedRestore {
             own_name: self.name().to_owned(),
             named: Self { initial_cluster: Some(members.initial_cluster.clone()), ..Self::default() }

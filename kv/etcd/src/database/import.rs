@@ -217,8 +217,22 @@ impl Import {
         Ok(pairs.map(move |pair| parse(pair?).ok_or_else(&malformed)))
     }
 
-    /// Leaves out the keys that are too long. [`survey`](Self::survey) makes sure that they are deleted.
+    /// The versions that raftkv keeps: [one for each key and revision](super::superseded).
     pub(crate) fn versions(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Version, BackupError>> + use<>, BackupError> {
+        Ok(super::superseded::last_changes(self.all_versions()?))
+    }
+
+    /// The number that `HashKV` gives in a copy of this state.
+    pub(crate) fn hash(&self, survey: &Survey) -> Result<u32, BackupError> {
+        backup::etcd_hash(&survey.state, survey.blank, |visit| {
+            self.versions()?.try_for_each(|version| version.map(|version| visit(&version)))
+        })
+    }
+
+    /// Leaves out the keys that are too long. [`survey`](Self::survey) makes sure that they are deleted.
+    pub(super) fn all_versions(
         &self,
     ) -> Result<impl Iterator<Item = Result<Version, BackupError>> + use<>, BackupError> {
         let versions = self.read(KEY, stored)?.filter_map(|pair| pair.map(Stored::version).transpose());

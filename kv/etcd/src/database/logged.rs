@@ -1,12 +1,15 @@
 //! Carries out the requests that etcd has in its log, but not yet in its database.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::Path;
 
 use bytes::Bytes;
 use kv::Sequel;
 use kv::backup::{BackupError, Version};
-use kv::command::{AuthChange, Caller, KeyRange, LeaseId, Operation, Put, Txn, TxnOperation, Update};
+use kv::command::{
+    AuthChange, Caller, KeyRange, LeaseId, Operation, Put, Refusal, Txn, TxnOperation, Update,
+};
 use prost::Message;
 use raft::disk::SharedDisk;
 use tonic::Status;
@@ -218,6 +221,11 @@ impl Needed {
     }
 }
 
+/// Whether etcd refuses an entry of its log for this reason too.
+const fn is_shared_with_etcd(refusal: &Refusal) -> bool {
+    !matches!(refusal, Refusal::DuplicateKey { .. } | Refusal::Unreadable { .. })
+}
+
 /// Brings the survey's state up to the end of the log. Returns the new versions.
 pub(super) fn replay(
     import: &Import,
@@ -235,36 +243,37 @@ pub(super) fn replay(
                     .to_owned(),
             ));
         }
-        requests.push((None, Operation::SetAlarm { member: alarm.member_id, is_on: true }));
+        requests.push((0, None, Operation::SetAlarm { member: alarm.member_id, is_on: true }));
     }
+    let unlike_etcd = |index: u64, why: &dyn Display| {
+        failed(format!(
+            "raftkv cannot carry out entry {index} of the log as etcd does: {why}. Start etcd once, and stop it; its database then \
+             has that entry"
+        ))
+    };
     // etcd reads what is not a request of its third API as one of the second, which changes no key of the third.
-    for (index, request) in entries
-        .iter()
-        .filter(|it| it.kind == 0)
-        .filter_map(|it| Some((it.index, Request::decode(&*it.data).ok()?)))
-    {
-        match request.body.map(|body| operation(body, &import.secret)) {
-            Some(Ok(Some(operation))) => {
-                kv::limits::check_keys(&operation)
-                    .map_err(|error| failed(format!("entry {index} of the log: {error}")))?;
+    for entry in entries.iter().filter(|entry| entry.kind == 0) {
+        let Ok(Request { sender, body: Some(body) }) = Request::decode(&*entry.data) else { continue };
+        // etcd checks the form of these before they reach its log, and that of the others only when it carries them out.
+        let is_well_formed = matches!(body, Body::Put(_) | Body::Delete(_) | Body::Txn(_) | Body::Alarm(_));
+        match operation(body, &import.secret) {
+            Ok(Some(operation)) => {
+                kv::limits::check_keys(&operation).map_err(|error| unlike_etcd(entry.index, &error))?;
                 needed.add(&operation);
-                requests.push((Some(request.sender.unwrap_or_default()), operation));
+                requests.push((entry.index, Some(sender.unwrap_or_default()), operation));
             }
-            Some(Err(status)) if status.code() == tonic::Code::DataLoss => {
-                return Err(failed(format!("entry {index} of the log: {}", status.message())));
-            }
-            // etcd refuses these too.
-            _ => {}
+            Err(status) if is_well_formed => return Err(unlike_etcd(entry.index, &status.message())),
+            Ok(None) | Err(_) => {}
         }
     }
-    if requests.iter().all(|(sender, _)| sender.is_none()) {
+    if requests.iter().all(|(_, sender, _)| sender.is_none()) {
         return Ok(Vec::new());
     }
     let current = needed.find(import.restored_versions(survey)?)?;
     let mut sequel = Sequel::new(disk.clone(), scratch, &survey.state, current)
         .map_err(|error| failed(error.to_string()))?;
     let mut auth_revision = survey.state.auth.reported_revision();
-    for (sender, operation) in requests {
+    for (index, sender, operation) in requests {
         let is_checked = !matches!(
             operation,
             Operation::Compact { .. } | Operation::GrantLease { .. } | Operation::SetAlarm { .. }
@@ -281,7 +290,12 @@ pub(super) fn replay(
         // To enable authentication is the only change that etcd does not count.
         let (before, counts) =
             (sequel.auth().revision(), !matches!(operation, Operation::Auth(AuthChange::Enable { .. })));
-        sequel.operate(&caller, operation).map_err(|error| failed(error.to_string()))?;
+        let refusal = kv::internal::operate_in_sequel(&mut sequel, &caller, operation);
+        if let Some(refusal) = refusal.map_err(|error| failed(error.to_string()))?
+            && !is_shared_with_etcd(&refusal)
+        {
+            return Err(unlike_etcd(index, &refusal));
+        }
         auth_revision += u64::from(counts && sequel.auth().revision() > before);
     }
     let versions = sequel.finish(&mut survey.state).map_err(|error| failed(error.to_string()))?;

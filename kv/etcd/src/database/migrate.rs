@@ -1,5 +1,6 @@
 //! Makes the data directory of a new member from etcd's, with the same revisions and the same history, and verifies it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use kv::backup::{self, Backup, BackupError, State, Version};
@@ -8,8 +9,10 @@ use raft::disk::SharedDisk;
 use raft::disk::remove::{self, Replacement};
 use raft::snapshot::{files, restore_dir};
 
+use serde_json::Value;
+
 use super::import::{Import, unusable};
-use super::{INDEX, META, logged, wal};
+use super::{INDEX, META, logged, second_api, wal};
 
 /// The files of a member of etcd that has stopped.
 #[derive(Clone, Debug)]
@@ -46,6 +49,24 @@ pub struct Migrated {
     pub orphans: usize,
 }
 
+/// What else a migration has found.
+#[derive(Clone, Debug)]
+pub struct Findings {
+    /// etcd's members, in the order of their names.
+    pub members: Vec<EtcdMember>,
+    /// Whether a revision changes one key twice. Only the last change is kept, so the hash is not etcd's.
+    pub has_superseded_changes: bool,
+}
+
+/// A member of etcd that has started.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EtcdMember {
+    /// Its `--name`.
+    pub name: String,
+    /// Where the other members reach it.
+    pub peer_urls: Vec<String>,
+}
+
 /// Creates the data directory. It must be empty. `scratch` is another empty directory. `progress` gets the name of each step.
 ///
 /// # Errors
@@ -53,9 +74,23 @@ pub struct Migrated {
 pub fn migrate(
     disk: &SharedDisk,
     from: From<'_>,
-    (data_dir, scratch): (&Path, &Path),
+    dirs: (&Path, &Path),
     progress: &mut dyn FnMut(&str),
 ) -> Result<Migrated, BackupError> {
+    migrate_with_findings(disk, from, dirs, progress, &mut |_| Ok(())).map(|(migrated, _)| migrated)
+}
+
+/// Like [`migrate`]. `prepare` runs before the state is written, so no member can start without what it writes.
+///
+/// # Errors
+/// As for that, and those of `prepare`.
+pub fn migrate_with_findings(
+    disk: &SharedDisk,
+    from: From<'_>,
+    (data_dir, scratch): (&Path, &Path),
+    progress: &mut dyn FnMut(&str),
+    prepare: &mut dyn FnMut(&Findings) -> Result<(), BackupError>,
+) -> Result<(Migrated, Findings), BackupError> {
     backup::check_data_dir(disk, data_dir)?;
     progress("reading the database");
     let (import, entries) = match from {
@@ -73,6 +108,11 @@ pub fn migrate(
     })?;
     progress("writing the data directory");
     backup::check_space(disk, data_dir, import.bytes, versions)?;
+    let findings = Findings {
+        members: members(&import)?,
+        has_superseded_changes: import.all_versions()?.count() > import.versions()?.count(),
+    };
+    prepare(&findings)?;
     let (backup, _) =
         backup::restore_database(disk, import.path(), (state.clone(), blank), versions()?, data_dir, 0)?;
     progress("verifying it");
@@ -85,14 +125,32 @@ pub fn migrate(
         ));
     }
     let (members, database) = (import.database.pairs("members")?.count(), import.path().to_owned());
-    Ok(Migrated {
+    let migrated = Migrated {
         backup,
         hash,
         database,
         revisions_from_log: state.revision - saved,
         members,
         orphans: survey.orphans.len(),
-    })
+    };
+    Ok((migrated, findings))
+}
+
+/// The voters that have started. Others have no name, or no say.
+fn members(import: &Import) -> Result<Vec<EtcdMember>, BackupError> {
+    let mut members = Vec::new();
+    for member in import.read("members", |pair| serde_json::from_slice::<Value>(&pair.value).ok())? {
+        let member = member?;
+        let urls = member["peerURLs"].as_array().into_iter().flatten();
+        let peer_urls = urls.filter_map(Value::as_str).map(str::to_owned).collect();
+        if let Some(name) =
+            member["name"].as_str().filter(|name| !name.is_empty() && member["isLearner"] != true)
+        {
+            members.push(EtcdMember { name: name.to_owned(), peer_urls });
+        }
+    }
+    members.sort();
+    Ok(members)
 }
 
 /// Removes the state that [`migrate`] has written.
@@ -109,8 +167,9 @@ pub fn discard(disk: &SharedDisk, data_dir: &Path) -> Result<(), BackupError> {
 }
 
 fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Entry>), BackupError> {
-    let mut newest: Option<(Import, wal::Tail)> = None;
-    for Member { database, log } in members {
+    let mut newest: Option<(&Member, Import, wal::Tail)> = None;
+    let mut seen = BTreeMap::new();
+    for member @ Member { database, log } in members {
         let import = Import::open_copy(disk, database)?;
         let tail = wal::read(disk, log, import.number(META, INDEX)?)?;
         let id = format!("{:x}", tail.member);
@@ -122,20 +181,37 @@ fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Ent
             );
             return Err(unusable(database, why));
         }
-        match &newest {
-            Some((other, known)) if known.cluster != tail.cluster => {
-                return Err(unusable(
-                    database,
-                    format!("it is of another cluster than {}", other.path().display()),
-                ));
-            }
-            Some((_, known)) if known.last >= tail.last => {}
-            _ => newest = Some((import, tail)),
+        if let Some((_, other, known)) = &newest
+            && known.cluster != tail.cluster
+        {
+            return Err(unusable(
+                database,
+                format!("it is of another cluster than {}", other.path().display()),
+            ));
+        }
+        // Two copies of one member must not pass for a majority.
+        if let Some(other) = seen.insert(tail.member, database) {
+            let why = format!("it is of the same member as {}; give each member once", other.display());
+            return Err(unusable(database, why));
+        }
+        if newest.as_ref().is_none_or(|(.., known)| known.last < tail.last) {
+            newest = Some((member, import, tail));
         }
     }
-    newest
-        .map(|(import, tail)| (import, tail.entries))
-        .ok_or_else(|| unusable(Path::new(""), "no directory of etcd is given"))
+    let (member, import, tail) =
+        newest.ok_or_else(|| unusable(Path::new(""), "no directory of etcd is given"))?;
+    expect_no_second_api(disk, member)?;
+    Ok((import, tail.entries))
+}
+
+fn expect_no_second_api(disk: &SharedDisk, Member { database, log }: &Member) -> Result<(), BackupError> {
+    let keys = second_api::keys(disk, database.parent().unwrap_or(database), log)?;
+    let Some(first) = keys.first() else { return Ok(()) };
+    let why = format!(
+        "etcd has keys of its v2 API, such as {first:?}, and raftkv has no such API. Delete them in etcd. To leave them behind, run \
+         etcd without --enable-v2, and migrate with --source"
+    );
+    Err(unusable(database, why))
 }
 
 /// Reads back what was written.

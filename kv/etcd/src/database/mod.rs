@@ -27,15 +27,18 @@ mod logged;
 pub mod migrate;
 mod pages;
 mod reader;
+mod second_api;
+mod superseded;
 mod wal;
 mod writer;
 
 pub(crate) use export::Export;
-pub(crate) use import::Import;
+pub(crate) use import::{Import, Survey};
 pub use import::{
     has_checksum, inspect, inspect_copy, is_database, restore, restore_copy, saved_at_ms, visit,
 };
 pub(crate) use pages::fnv1a as key_hash;
+pub(crate) use superseded::keep_last_changes;
 
 /// The size of the SHA-256 checksum at the end of a backup.
 const CHECKSUM_BYTES: usize = 32;

@@ -75,23 +75,8 @@ pub(super) struct Tail {
 
 /// Reads the log in `dir`, whose entries up to `applied` are in the database.
 pub(super) fn read(disk: &SharedDisk, dir: &Path, applied: u64) -> Result<Tail, BackupError> {
-    let first_index =
-        |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
-    let mut names = disk.list(dir).map_err(|error| unreadable(dir, error))?;
-    names.retain(|name| first_index(name).is_some());
-    names.sort();
-    let first = names.iter().rposition(|name| first_index(name) <= Some(applied)).unwrap_or(0);
     let mut tail = Tail::default();
-    for (number, name) in names.iter().enumerate().skip(first) {
-        let path = dir.join(name);
-        let content = disk.open(&path, OpenMode::Read).and_then(|file| {
-            let mut content = vec![0; usize::try_from(file.len()?).map_err(std::io::Error::other)?];
-            file.read_at(&mut content, 0).map(|_| content)
-        });
-        let content = Bytes::from(content.map_err(|error| unreadable(&path, error))?);
-        let added = tail.add_file(&content, applied, number + 1 == names.len());
-        added.map_err(|(at, why)| damaged(&path, at as u64, why))?;
-    }
+    let names = tail.add_files(disk, dir, applied, &mut |_| {})?;
     let is_whole = (applied + 1..).zip(&tail.entries).all(|(index, entry)| entry.index == index);
     let ends_early = tail.last.1.max(tail.snapshot) < applied;
     if names.is_empty() || !is_whole || ends_early || tail.snapshot > applied + tail.entries.len() as u64 {
@@ -104,7 +89,49 @@ pub(super) fn read(disk: &SharedDisk, dir: &Path, applied: u64) -> Result<Tail, 
     Ok(tail)
 }
 
+/// Passes on the entries after `index`, a file at a time. The log may begin later.
+pub(super) fn visit_after(
+    disk: &SharedDisk,
+    dir: &Path,
+    index: u64,
+    visit: &mut dyn FnMut(&Entry),
+) -> Result<(), BackupError> {
+    let mut pass_on = |entries: &mut Vec<Entry>| entries.drain(..).for_each(|entry| visit(&entry));
+    Tail::default().add_files(disk, dir, index, &mut pass_on).map(drop)
+}
+
+pub(super) fn read_file(disk: &SharedDisk, path: &Path) -> Result<Bytes, BackupError> {
+    let content = disk.open(path, OpenMode::Read).and_then(|file| {
+        let mut content = vec![0; usize::try_from(file.len()?).map_err(std::io::Error::other)?];
+        file.read_at(&mut content, 0).map(|_| content)
+    });
+    content.map(Bytes::from).map_err(|error| unreadable(path, error))
+}
+
 impl Tail {
+    /// Reads the files that can have entries after `applied`, and calls `after_file` with the entries so far. Returns all names.
+    fn add_files(
+        &mut self,
+        disk: &SharedDisk,
+        dir: &Path,
+        applied: u64,
+        after_file: &mut dyn FnMut(&mut Vec<Entry>),
+    ) -> Result<Vec<String>, BackupError> {
+        let first_index =
+            |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
+        let mut names = disk.list(dir).map_err(|error| unreadable(dir, error))?;
+        names.retain(|name| first_index(name).is_some());
+        names.sort();
+        let first = names.iter().rposition(|name| first_index(name) <= Some(applied)).unwrap_or(0);
+        for (number, name) in names.iter().enumerate().skip(first) {
+            let path = dir.join(name);
+            let added = self.add_file(&read_file(disk, &path)?, applied, number + 1 == names.len());
+            added.map_err(|(at, why)| damaged(&path, at as u64, why))?;
+            after_file(&mut self.entries);
+        }
+        Ok(names)
+    }
+
     fn add_file(&mut self, file: &Bytes, applied: u64, is_last: bool) -> Result<(), (usize, &'static str)> {
         let mut at = 0;
         while let Some(head) = file

@@ -7,13 +7,17 @@ use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use kv::command::{KeyValue, Revision};
 use kv::follow::{Batch, Change, Changes, Event, Step};
+use kv::internal::{ProposeError, REQUEST_BYTES_CEILING};
+use raft::clock;
 use tonic::{Code, Streaming};
 
 use super::source::OpenCall;
-use super::{Follower, Problem, Session};
+use super::{Follower, Problem, Session, is_switching};
+use crate::database::keep_last_changes;
 use crate::messages::convert::{lease, number};
 use crate::messages::header::signed;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use crate::proto::mvccpb;
 
@@ -24,6 +28,8 @@ pub(super) const ENTRY_BYTES: usize = 512 << 10;
 
 /// After this time without events, the source is asked whether there should be some.
 const SILENCE: Duration = Duration::from_secs(2);
+/// Each entry costs the source a call that confirms its users. So events are collected for this long.
+const ENTRY_PAUSE: Duration = Duration::from_millis(50);
 /// The time that a watch gets for overdue events doubles at most so many times, to about 17 minutes.
 const DOUBLINGS_MAX: u32 = 9;
 
@@ -68,6 +74,10 @@ impl<'a> Copier<'a> {
     /// All revisions before `next` are complete.
     pub(super) async fn close(&mut self, next: Revision) -> Result<(), Problem> {
         if let Some(mut open) = self.open.take() {
+            keep_last_changes(&mut open.changes, |change| match change {
+                Change::Version { kv, .. } => Some(&kv.key),
+                Change::Delete { .. } | Change::DeleteKeysOf(_) => None,
+            });
             open.changes.extend(self.additions.remove(&open.revision).unwrap_or_default());
             self.push(open).await?;
         }
@@ -95,7 +105,8 @@ impl<'a> Copier<'a> {
 
     /// Proposes the complete revisions, and waits until they are applied. The cluster then has at least revision `through`.
     pub(super) async fn flush(&mut self, through: Revision) -> Result<(), Problem> {
-        let through = self.batch.revisions.last().map_or(through, |last| last.revision.max(through));
+        let last = self.batch.revisions.last().map_or(0, |last| last.revision);
+        let through = last.max(through);
         if through <= self.batch.after {
             return Ok(());
         }
@@ -108,11 +119,12 @@ impl<'a> Copier<'a> {
         let mut batch = Batch { through, ..std::mem::replace(&mut self.batch, next) };
         self.bytes = 0;
         if let Some(fault) = batch.fault() {
-            return Err(
-                format!("cannot copy the source: {fault}; compact the source beyond that revision").into()
-            );
+            return Err(Problem::Uncopyable(format!(
+                "the source: {fault}; delete that key, and compact the source beyond that revision"
+            )));
         }
         if let Some(session) = self.session {
+            self.follower.expect_same_users(session).await?;
             // An id can be used again with another time to live.
             let named: BTreeSet<_> =
                 batch.revisions.iter().flat_map(Changes::puts).filter_map(|kv| kv.lease).collect();
@@ -120,14 +132,23 @@ impl<'a> Copier<'a> {
             batch.leases = found.into_iter().filter_map(|(lease, ttl_ms)| Some((lease, ttl_ms?))).collect();
         }
         raft::internal::task_step("follow/batch-ready").await;
-        match self.follower.api.follow().propose(&Step::Copy(batch)).await {
+        match kv::internal::propose_step(&self.follower.api, &Step::Copy(batch)).await {
             Ok(true) => Ok(()),
             Ok(false) => {
                 Err(format!("revision {through} was copied twice, and the second copy was ignored").into())
             }
-            Err(why) => Err(format!("cannot copy revision {through}: {why}").into()),
+            Err(ProposeError::TooLarge { bytes, .. }) => Err(too_large(last, bytes)),
+            Err(ProposeError::Failed(why)) => Err(format!("cannot copy revision {through}: {why}").into()),
         }
     }
+}
+
+/// An entry has several revisions only while it is small. So a large one has only this revision.
+fn too_large(revision: Revision, bytes: u64) -> Problem {
+    let raise = if bytes <= REQUEST_BYTES_CEILING { "raise --max-request-bytes, or " } else { "" };
+    Problem::Uncopyable(format!(
+        "revision {revision}, which has {bytes} bytes; {raise}delete or overwrite its keys in the source, and compact the source"
+    ))
 }
 
 fn version(event: mvccpb::Event) -> KeyValue {
@@ -172,7 +193,10 @@ impl Follower {
                 self.notes().stalled_watches = 0;
                 continue;
             }
-            Box::pin(self.watch(&session, own)).await?;
+            match Box::pin(self.watch(&session, own)).await {
+                Err(Problem::UsersChanged) => _ = self.wants_snapshot.send_replace(true),
+                watched => watched?,
+            }
         }
     }
 
@@ -181,7 +205,7 @@ impl Follower {
     /// It never returns during a proposal. The next snapshot would begin before that entry, and be refused as a second copy.
     async fn watch(&self, session: &Session, after: Revision) -> Result<(), Problem> {
         let first = after + if raft::mutant!("revision-skipped") { 2 } else { 1 };
-        let (_call, mut responses) = open_watch(session, first).await?;
+        let (_call, mut responses) = open_watch(session, first, &[]).await?;
         let (mut copier, mut expected) =
             (Copier::new(self, Some(session), Batch { after, ..Batch::default() }), 0);
         let mut wants_snapshot = self.wants_snapshot.subscribe();
@@ -192,9 +216,21 @@ impl Follower {
             // What has arrived meanwhile goes into one entry.
             let response = match responses.message().now_or_never() {
                 Some(response) => response,
-                None => {
+                None if !copier.batch.revisions.is_empty() => {
+                    let pause_ends = self.clock.now() + ENTRY_PAUSE;
                     copier.flush(0).await?;
                     self.note_success(JOB);
+                    // During a switch, clients wait for these events.
+                    let _ =
+                        clock::timeout_at(&*self.clock, pause_ends, self.api.follow().until(is_switching))
+                            .await;
+                    continue;
+                }
+                None => {
+                    // An open watch alone is no progress: its first revision may be the one that cannot be copied.
+                    if copier.batch.after >= session.revision {
+                        self.note_success(JOB);
+                    }
                     let is_overdue = copier.batch.after < expected;
                     let timeout = if is_overdue { self.timeout_for_overdue_events() } else { SILENCE };
                     tokio::select! {
@@ -249,15 +285,17 @@ impl Follower {
 
 /// The watch does not ask for fragments. They cost etcd time that is quadratic in the number of events, and it goes on with that
 /// work after the watch is cancelled.
-async fn open_watch(
+pub(super) async fn open_watch(
     session: &Session,
     first: Revision,
+    filters: &[FilterType],
 ) -> Result<(OpenCall, Streaming<pb::WatchResponse>), Problem> {
     let all = Bytes::from_static(b"\0");
     let create = pb::WatchCreateRequest {
         key: all.clone(),
         range_end: all,
         start_revision: signed(first),
+        filters: filters.iter().map(|filter| (*filter).into()).collect(),
         ..Default::default()
     };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv::command::LeaseId;
-use kv::follow::Event;
+use kv::follow::{Event, Phase};
 use raft::clock::Monotonic;
 
 use super::source::OpenCall;
@@ -58,9 +58,10 @@ pub(super) async fn find_mark(session: &Session) -> Result<Option<LeaseId>, Prob
 
 pub(super) async fn expect_no_mark(session: &Session) -> Result<(), Problem> {
     let Some(mark) = find_mark(session).await? else { return Ok(()) };
+    let source = session.endpoint.name();
     Err(format!(
         "a cluster of raftkv has taken over from the source, so the source may lack writes; bring that cluster back. To go on with \
-         what the source has, run `etcdctl lease revoke {mark}` there"
+         what the source has, run `etcdctl --endpoints={source} lease revoke {mark}`"
     )
     .into())
 }
@@ -86,20 +87,16 @@ impl Follower {
         session.grant(mark, MARK_TTL_MS).await
     }
 
-    /// A source that was silent at a forced promotion gets its mark when it answers again.
-    pub(super) async fn mark_outdated(&self) -> Result<(), Problem> {
-        let marking = async || {
-            let session = self.session().await?;
-            match find_mark(&session).await? {
-                Some(_) => Ok(()),
-                None => self.set_mark(&session, self.view().state.turn).await,
-            }
-        };
-        // A source that is gone for good is no problem.
-        while marking().await.is_err() {
-            self.sleep(5 * TICK).await;
+    /// Sets the mark unless the source has one. It may have been restored from a backup, or silent at a forced promotion.
+    pub(super) async fn restore_mark(&self, session: &Session) -> Result<(), Problem> {
+        let state = self.view().state;
+        let is_outdated = matches!(state.phase, Phase::Mirroring | Phase::TookOver);
+        if !is_outdated || find_mark(session).await?.is_some() || raft::mutant!("mark-set-once") {
+            return Ok(());
         }
-        Ok(())
+        raft::sometimes!("follow/mark-restored");
+        tracing::warn!("the source has no mark, although this cluster takes the writes; setting it");
+        self.set_mark(session, state.turn).await
     }
 
     pub(super) async fn propose_leases(
@@ -152,8 +149,7 @@ impl Follower {
             // Those that have ended here are renewed until they have ended there.
             let known: Vec<_> = self.renewals().keys().copied().collect();
             let due = self.due(self.api.follow().leases().into_keys().chain(known));
-            if !due.is_empty() && !self.abandoned.try_lock().is_ok_and(|turn| *turn == self.view().state.turn)
-            {
+            if !due.is_empty() && !self.has_abandoned_switch() {
                 self.renew(&self.session().await?, due).await?;
             }
             self.note_success(JOB);

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv::auth::Auth;
 use kv::backup::{BackupError, Version};
 use kv::client::Consistency;
 use kv::command::{KeyRange, Range, Revision};
-use kv::follow::{Batch, Change, Event, Phase};
+use kv::follow::{Batch, Change, Event};
 use kv::server::FollowView;
 use raft::blocking::{Worker, run_on};
 use raft::datadir;
@@ -24,7 +23,7 @@ use raft::disk::{File, OpenMode, SharedDisk};
 
 use super::copy::{Copier, ENTRY_BYTES};
 use super::{Follower, Problem, Session, leases};
-use crate::database::{Import, key_hash};
+use crate::database::{Import, Survey, key_hash};
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
@@ -32,6 +31,9 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 const FIRST_PART_TIMEOUT: Duration = Duration::from_secs(600);
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 const WRITE_BYTES: usize = 1 << 20;
+/// After a snapshot, the source gets this many times as long without one. So it sends snapshots a fifth of the time at most.
+const REST_FACTOR: u32 = 4;
+const REST_MAX: Duration = Duration::from_secs(600);
 /// How many of this cluster's keys are read at a time.
 const PAGE_KEYS: u64 = 4_096;
 
@@ -39,7 +41,7 @@ impl From<BackupError> for Problem {
     fn from(error: BackupError) -> Self {
         // The cause can name a key, and anyone may read the problems.
         tracing::error!("cannot use the source's snapshot: {}", error.to_string().escape_debug());
-        "cannot use the source's snapshot; the leader's log says why".into()
+        Self::Uncopyable("the source's snapshot; the leader's log says why".to_owned())
     }
 }
 
@@ -51,8 +53,9 @@ impl Session {
         worker: &dyn Worker,
         mut progress: impl FnMut(u64, u64) + Send,
     ) -> Result<(), Problem> {
-        let failed =
-            |error| Problem(format!("cannot save the source's snapshot in {}: {error}", path.display()));
+        let failed = |error| {
+            Problem::Other(format!("cannot save the source's snapshot in {}: {error}", path.display()))
+        };
         let mut client = MaintenanceClient::new(self.endpoint.clone()).max_decoding_message_size(usize::MAX);
         let mut parts = self.within(FIRST_PART_TIMEOUT, client.snapshot(SnapshotRequest {})).await?;
         let free = disk.free_bytes(path.parent().unwrap_or(path)).map_err(failed)?;
@@ -97,42 +100,63 @@ impl Follower {
         }
     }
 
+    /// Waits until the source has had its rest. There is only one snapshot at a time, until the result is dropped.
+    pub(super) async fn turn_for_snapshot(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let only = self.snapshot_file.lock().await;
+        let rest = self.notes().rest_ends.map(|end| end.since(self.clock.now()));
+        self.sleep(rest.unwrap_or_default()).await;
+        only
+    }
+
+    /// Removes the snapshot of a job that has ended or was interrupted.
+    pub(super) async fn drop_unused_snapshot(&self) {
+        let Ok(_unused) = self.snapshot_file.try_lock() else { return };
+        if self.notes().activity.take().is_some() {
+            self.remove_snapshot().await;
+        }
+    }
+
+    /// Downloads a snapshot of the source, and opens it.
+    pub(super) async fn fetch_snapshot(&self, session: &Session) -> Result<(Survey, Import), Problem> {
+        self.notes().activity = Some("is waiting for the source's snapshot".to_owned());
+        self.remove_snapshot().await;
+        let disk = Arc::clone(&self.setup.disk);
+        let path = self.snapshot_path();
+        let began = self.clock.now();
+        let progress = |bytes: u64, total: u64| {
+            self.notes().activity =
+                Some(format!("has received {} of {} MiB of the source's snapshot", bytes >> 20, total >> 20));
+        };
+        let downloaded = session.download((&disk, &path), &*self.worker, progress).await;
+        self.notes().rest_ends = Some(self.clock.now() + (REST_FACTOR * self.since(began)).min(REST_MAX));
+        downloaded?;
+        self.notes().activity = Some("is reading the source's snapshot".to_owned());
+        let open = move || Import::open(&disk, &path).and_then(|import| Ok((import.survey()?, import)));
+        Ok(self.on_worker(open).await??)
+    }
+
     pub(super) async fn load(&self, session: &Session, view: &FollowView) -> Result<(), Problem> {
         tracing::info!(
             revision = view.revision,
             source = session.revision,
             "loading a snapshot of the source"
         );
-        let began = self.clock.now();
-        self.remove_snapshot().await;
-        self.note_success(super::copy::JOB);
+        self.note_new_attempt(super::copy::JOB);
+        let only = self.turn_for_snapshot().await;
         let loaded = Box::pin(self.download_and_load(session, view)).await;
-        self.notes().activity = None;
-        self.remove_snapshot().await;
-        match &loaded {
-            Ok(()) => tracing::info!(revision = self.view().revision, "loaded the snapshot of the source"),
-            Err(Problem(why)) => {
-                // The source must not spend its time on snapshots that fail for the same reason.
-                self.note_problem(super::copy::JOB, why.clone());
-                self.sleep(self.since(began).min(Duration::from_secs(60))).await;
-            }
-        }
-        loaded
+        drop(only);
+        self.drop_unused_snapshot().await;
+        loaded?;
+        tracing::info!(revision = self.view().revision, "loaded the snapshot of the source");
+        self.note_success(super::copy::JOB);
+        Ok(())
     }
 
     async fn download_and_load(&self, session: &Session, view: &FollowView) -> Result<(), Problem> {
         // First, so that a change during the download is noticed.
-        let (users, _) = session.users().await?;
+        let users = session.users().await?.identity;
         raft::internal::task_step("follow/users-read").await;
-        let (disk, path) = (Arc::clone(&self.setup.disk), self.snapshot_path());
-        let progress = |bytes: u64, total: u64| {
-            self.notes().activity =
-                Some(format!("has received {} of {} MiB of the source's snapshot", bytes >> 20, total >> 20));
-        };
-        session.download((&disk, &path), &*self.worker, progress).await?;
-        self.notes().activity = Some("is reading the source's snapshot".to_owned());
-        let open = move || Import::open(&disk, &path).and_then(|import| Ok((import.survey()?, import)));
-        let (survey, import) = self.on_worker(open).await??;
+        let (survey, import) = self.fetch_snapshot(session).await?;
         raft::internal::task_step("follow/snapshot-read").await;
         let (state, own) = (survey.state, view.revision);
         if state.revision < own.max(view.state.gap_end) {
@@ -174,19 +198,6 @@ impl Follower {
         copier.flush(state.revision).await
     }
 
-    /// Replaces this cluster's users by the source's, unless it has them already. Each replacement raises their revision, which would
-    /// end tokens that the source still accepts.
-    async fn copy_users(&self, view: &FollowView, source: &Auth, identity: u64) -> Result<(), Problem> {
-        let has_them = view.state.phase == Phase::Following
-            && view.state.users == Some(identity)
-            && self.api.access().auth_of_member().await.is_ok_and(|own| is_copy(&own, source));
-        if !has_them {
-            self.decide(view.state.turn, Event::Users(Box::new(source.clone()), identity)).await?;
-        }
-        self.notes().users_copied = Some(self.clock.now());
-        Ok(())
-    }
-
     /// Deletes the keys that the source has changed within the gap after revision `own`, in the first revisions of the gap.
     async fn deletions(
         &self,
@@ -225,16 +236,6 @@ impl Follower {
     }
 }
 
-/// Whether `own` has the source's users, passwords and roles, and accepts no token that the source has ended.
-fn is_copy(own: &Auth, source: &Auth) -> bool {
-    let [own_users, source_users] = [own, source]
-        .map(|auth| auth.users().iter().map(|(name, user)| (name, user.password(), user.roles())));
-    own.is_enabled() == source.is_enabled()
-        && own.reported_revision() >= source.reported_revision()
-        && own.roles() == source.roles()
-        && own_users.eq(source_users)
-}
-
 /// The next versions after a revision. Empty at the end.
 fn next_part(
     versions: &mut impl Iterator<Item = Result<Version, BackupError>>,
@@ -265,7 +266,7 @@ impl super::Source {
     ) -> Result<(), String> {
         async { self.session(0).await?.download(file, worker, progress).await }
             .await
-            .map_err(|Problem(why)| why)
+            .map_err(|problem| problem.to_string())
     }
 
     /// The source's newest revision. Also its hash at `revision`, if it is compacted up to `compacted`.
@@ -277,9 +278,10 @@ impl super::Source {
         revision: Revision,
         compacted: Revision,
     ) -> Result<(Revision, Option<u32>), String> {
-        let session = self.session(0).await.map_err(|Problem(why)| why)?;
+        let session = self.session(0).await.map_err(|problem| problem.to_string())?;
         // For the revision of a compaction, etcd has a hash from before it.
         let found = session.hash(if session.revision == revision { 0 } else { revision }).await.ok();
-        Ok((session.revision, found.filter(|it| (it.1, it.2) == (revision, compacted)).map(|it| it.0)))
+        let found = found.filter(|it| it.revision == revision && it.compacted == compacted);
+        Ok((session.revision, found.map(|it| it.hash)))
     }
 }

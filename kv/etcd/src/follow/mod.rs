@@ -5,37 +5,46 @@
 //! | file | job | who, and when |
 //! |---|---|---|
 //! | `copy`, `load` | proposes the source's revisions, from a watch or from a snapshot | the leader, while it follows |
-//! | `upkeep` | begins to follow; copies compactions; compares hashes | the leader |
-//! | `mirror` | replays this cluster's revisions into the source | the leader, on the way back |
+//! | `upkeep`, `users` | begins to follow; copies compactions and users | the leader |
+//! | `hashes` | compares the two histories | the leader |
+//! | `mirror`, `transactions` | replays this cluster's revisions into the source | the leader, on the way back |
 //! | `leases` | copies leases in both directions; keeps those of the source alive | the leader; each member |
-//! | `switch` | the cut, the return and the promotion | the leader, at the operator's command |
+//! | `cutover` | the cut, the return and the promotion | the leader, at the operator's command |
 //! | `front` | passes clients through to the source, holds them, or serves them | each member |
+//! | `old_source` | keeps the source marked, and reports writes to it | each member; the leader, afterwards |
 //!
-//! No job remembers anything that matters. A job that fails begins again, from the replicated state and from what the source
-//! answers. So does that of a new leader.
+//! No job remembers anything that matters. Each is a loop that compares what should be with what is. A job that fails begins again,
+//! from the replicated state and from what the source answers. So does that of a new leader.
 
 mod copy;
+mod cutover;
 mod front;
+mod hashes;
+pub(crate) mod inspection;
+mod jobs;
 mod leases;
 mod load;
+mod message;
 mod mirror;
+mod old_source;
+pub(crate) mod problem;
 mod report;
 mod source;
-mod switch;
+mod transactions;
 mod upkeep;
+mod users;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use kv::command::{Caller, Revision};
-use kv::follow::{Event, Phase, Step, Via};
+use kv::follow::{Event, Phase, Step};
 use kv::internal::health::{Health, Obstacle};
 use kv::server::{Agent, Api, FollowView, MakeFrontEnd};
-use prost::Message;
+use prost::Message as _;
 use raft::blocking::{SharedBlocking, Worker};
 use raft::clock::{self, BoxFuture, Monotonic, SharedClock};
 use raft::core::NodeId;
@@ -43,16 +52,17 @@ use raft::disk::SharedDisk;
 use raft::net::SharedNet;
 use tokio::sync::watch;
 
-use crate::proto::raftkvpb::SwitchRequest;
+pub(crate) use cutover::switch;
+pub(crate) use front::front_reports;
 pub use front::{Front, Secure};
+use message::Message;
+use problem::Problem;
 pub(crate) use report::report;
+use source::Session;
 pub use source::{Endpoint, Source};
-use source::{Problem, Session};
-pub(crate) use switch::switch;
 
-/// The first and the longest pause before a job begins again.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long a linearizable read waits before it asks the source again.
+const READ_PAUSE: Duration = Duration::from_millis(100);
 
 /// Says what differs.
 pub type CompareTls = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -64,7 +74,7 @@ pub struct Setup {
     pub source: Arc<Source>,
     /// The member's front, if it stands at an address of the source.
     pub front: Option<Arc<Front>>,
-    /// Checks that the front's clients would get the same TLS from this member as from the source.
+    /// Checks that this member would treat the front's clients as the source does: with the same TLS, rights and limits.
     pub compare_tls: Option<CompareTls>,
     /// Reaches the fronts of the other members, without TLS.
     pub net: SharedNet,
@@ -117,6 +127,10 @@ struct Follower {
     renewals: Mutex<leases::Renewals>,
     /// Held while the source's leases are changed.
     granted: tokio::sync::Mutex<leases::Granted>,
+    /// Held while a snapshot of the source is on the disk.
+    snapshot_file: tokio::sync::Mutex<()>,
+    /// Held while this cluster's users are replaced.
+    copying_users: tokio::sync::Mutex<()>,
     /// Held while this member carries out a switch.
     switching: tokio::sync::Mutex<()>,
     /// The turn of a switch to which this member does not consent any more. Held while it decides or consents.
@@ -136,25 +150,22 @@ struct Notes {
     stalled_watches: u32,
     /// When the users were copied.
     users_copied: Option<Monotonic>,
-    /// What a long job is doing.
+    /// Until when the source is not asked for another snapshot.
+    rest_ends: Option<Monotonic>,
+    /// What the job that has a snapshot is doing.
     activity: Option<String>,
-    /// What a switch is doing.
-    step: &'static str,
     /// Why each job has failed last, unless it has worked since.
-    problems: BTreeMap<&'static str, String>,
+    problems: BTreeMap<&'static str, Failure>,
+    /// Says that the source takes writes although this cluster has left it.
+    split_brain: Option<String>,
 }
 
-/// A message to the follower of a member: one of these bytes, then its argument.
-const REPORT: u8 = 1;
-const SWITCH: u8 = 2;
-const PREPARE: u8 = 3;
-const DRAIN: u8 = 4;
-const COMPARE_TLS: u8 = 5;
-
-fn message(kind: u8, number: u64) -> Bytes {
-    let mut message = vec![kind];
-    message.put_u64(number);
-    message.into()
+/// The last problem of a job.
+#[derive(PartialEq, Eq)]
+struct Failure {
+    text: String,
+    /// Whether the next attempt will probably fail in the same way.
+    is_lasting: bool,
 }
 
 /// Whether the leader copies from the source.
@@ -183,118 +194,10 @@ impl Follower {
             mirrored: watch::Sender::new(0),
             renewals: Mutex::default(),
             granted: tokio::sync::Mutex::default(),
+            snapshot_file: tokio::sync::Mutex::new(()),
+            copying_users: tokio::sync::Mutex::new(()),
             switching: tokio::sync::Mutex::new(()),
             abandoned: tokio::sync::Mutex::new(0),
-        }
-    }
-
-    async fn run(&self) -> Infallible {
-        let leads =
-            |when: fn(&FollowView) -> bool| move |view: &FollowView| view.leads.filter(|_| when(view));
-        let is_idle = |view: &FollowView| matches!(view.state.phase, Phase::Own | Phase::TookOver);
-
-        let hides_source =
-            |view: &FollowView| mirrors(view) || view.state.phase == Phase::Cutting(Via::Fronts);
-        let needs_source =
-            |view: &FollowView| !view.state.takes_writes() || mirrors(view) || view.revision <= 1;
-        let has_left_source =
-            |view: &FollowView| self.setup.front.is_some() && view.state.phase == Phase::TookOver;
-        let follows = |view: &FollowView| {
-            view.leads.filter(|_| view.state.phase == Phase::Following).zip(Some(view.state.turn))
-        };
-        let jobs: [BoxFuture<'_, Infallible>; 13] = [
-            Box::pin(self.forget_earlier_terms()),
-            Box::pin(self.inform_front()),
-            Box::pin(self.outlast_switches()),
-            Box::pin(self.job(
-                upkeep::BEGIN,
-                move |view| leads(is_idle)(view).zip(Some(view.state.fence)),
-                || self.begin(),
-            )),
-            Box::pin(self.job(copy::JOB, leads(copies), || self.copy())),
-            Box::pin(self.job(upkeep::POLL, follows, || self.poll())),
-            Box::pin(
-                self.job(upkeep::COMPARE, leads(|view| copies(view) || mirrors(view)), || self.compare()),
-            ),
-            Box::pin(self.job("hand over", leads(|view| copies(view) || mirrors(view)), || self.hand_over())),
-            Box::pin(self.job(
-                "take over",
-                move |view| (view.leads.is_none() && needs_source(view)).then_some(()),
-                || self.replace_idle_leader(),
-            )),
-            Box::pin(self.job(
-                "mark",
-                move |view| has_left_source(view).then_some(()),
-                || self.mark_outdated(),
-            )),
-            Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
-            Box::pin(self.job(
-                leases::JOB,
-                move |view| hides_source(view).then_some(()),
-                || self.keep_alive(),
-            )),
-            Box::pin(self.job(
-                "call off",
-                move |view| leads(is_switching)(view).zip(Some(view.state.turn)),
-                || self.call_off_orphan(),
-            )),
-        ];
-        futures_util::future::select_all(jobs).await.0
-    }
-
-    /// Runs `work` while `key` returns something, and again whenever that changes. After a failure, it begins again.
-    async fn job<K: PartialEq, F: Future<Output = Result<(), Problem>>>(
-        &self,
-        name: &'static str,
-        key: impl Fn(&FollowView) -> Option<K>,
-        work: impl Fn() -> F,
-    ) -> Infallible {
-        loop {
-            let now = key(&self.api.follow().until(|view| key(view).is_some()).await);
-            let working = async {
-                let mut backoff = BACKOFF_MIN;
-                // After a start, the state can be from any earlier turn.
-                while self.api.follow().confirmed().await.map(|view| key(&view) == now) != Ok(true) {
-                    self.sleep(BACKOFF_MIN).await;
-                }
-                loop {
-                    let began = self.clock.now();
-                    let Err(Problem(why)) = work().await else { return std::future::pending().await };
-                    // Tokens expire, and the next session logs in again.
-                    let is_routine = why == source::TOKEN_EXPIRED;
-                    if !is_routine {
-                        self.note_problem(name, why);
-                    }
-                    backoff = if is_routine || self.since(began) > 10 * BACKOFF_MAX {
-                        BACKOFF_MIN
-                    } else {
-                        (2 * backoff).min(BACKOFF_MAX)
-                    };
-                    self.sleep(backoff).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                _ = self.api.follow().until(|view| key(view) != now) => {}
-                () = working => {}
-            }
-            self.note_success(name);
-        }
-    }
-
-    async fn forget_earlier_terms(&self) -> Infallible {
-        self.remove_snapshot().await;
-        loop {
-            let term = self.api.follow().until(|view| view.leads.is_some()).await.leads;
-            // The end of following can interrupt the loading of a snapshot.
-            let is_interrupted = |view: &FollowView| !copies(view) && self.notes().activity.is_some();
-            if self.api.follow().until(|view| view.leads != term || is_interrupted(view)).await.leads == term
-            {
-                self.notes().activity = None;
-            } else {
-                *self.notes() = Notes::default();
-            }
-            self.remove_snapshot().await;
         }
     }
 
@@ -307,10 +210,19 @@ impl Follower {
         health.add_if(!self.notes().problems.is_empty(), Obstacle::SourceFailing);
     }
 
-    fn note_problem(&self, job: &'static str, why: String) {
-        if self.notes().problems.insert(job, why.clone()).as_ref() != Some(&why) {
-            tracing::warn!(job, "{}", why.escape_debug());
+    fn note_problem(&self, job: &'static str, problem: &Problem) {
+        let failure =
+            Failure { text: problem.to_string(), is_lasting: matches!(problem, Problem::Uncopyable(_)) };
+        let mut notes = self.notes();
+        if notes.problems.get(job) != Some(&failure) {
+            tracing::warn!(job, "{}", failure.text.escape_debug());
+            notes.problems.insert(job, failure);
         }
+    }
+
+    /// A job has reached the source again, and begins long work.
+    fn note_new_attempt(&self, job: &'static str) {
+        self.notes().problems.retain(|failed, failure| *failed != job || failure.is_lasting);
     }
 
     fn note_success(&self, job: &'static str) {
@@ -338,11 +250,16 @@ impl Follower {
     /// Proposes an event, and fails if it has no effect.
     async fn decide(&self, turn: u64, event: Event) -> Result<(), Problem> {
         let is_done = self.api.follow().propose(&Step::InTurn(turn, event)).await?;
-        is_done.then_some(()).ok_or_else(|| "the phase has changed meanwhile".into())
+        if is_done { Ok(()) } else { Err(Problem::TurnEnded) }
     }
 
-    async fn ask(&self, member: NodeId, kind: u8, number: u64) -> Result<Bytes, Problem> {
-        Ok(self.api.follow().ask(Some(member), message(kind, number)).await?)
+    async fn ask(&self, member: NodeId, message: Message) -> Result<Bytes, Problem> {
+        Ok(kv::internal::ask_agent(&self.api, kv::internal::Recipient::Member(member), message.encode())
+            .await?)
+    }
+
+    fn own_id(&self) -> NodeId {
+        NodeId(self.api.monitor().member_state().member)
     }
 
     async fn sleep(&self, duration: Duration) {
@@ -359,30 +276,35 @@ impl Follower {
     ) -> Result<T, Problem> {
         raft::blocking::run_on(&*self.worker, job).await.ok_or_else(|| "this member stops".into())
     }
+
+    async fn answer_message(self: Arc<Self>, message: Message) -> Result<Vec<u8>, Problem> {
+        match message {
+            Message::Report => return Ok(self.report().encode_to_vec()),
+            Message::FrontReport => {
+                return Ok(self.front_report().map(|it| it.encode_to_vec()).unwrap_or_default());
+            }
+            Message::Switch(request) => {
+                // A switch goes on if the operator's command is interrupted.
+                let switching = raft::internal::spawn(async move { Box::pin(self.switch(request)).await });
+                return Ok(switching.await.map_err(|error| error.to_string())?.encode_to_vec());
+            }
+            Message::Prepare { renews_leases } => self.prepare(renews_leases).await?,
+            Message::Drain { turn } => self.drain(turn).await?,
+            Message::CompareSettings => {
+                if let Some(compare) = &self.setup.compare_tls {
+                    compare().await?;
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
 }
 
 impl Agent for Follower {
-    fn answer(self: Arc<Self>, mut message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+    fn answer(self: Arc<Self>, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         Box::pin(async move {
-            let unknown = || "the members run different releases".to_owned();
-            let answer = match message.try_get_u8().map_err(|_| unknown())? {
-                REPORT => Ok(self.report().encode_to_vec()),
-                SWITCH => {
-                    let request = SwitchRequest::decode(message).map_err(|_| unknown())?;
-                    // A switch goes on if the operator's command is interrupted.
-                    let switched =
-                        raft::internal::spawn(async move { Box::pin(self.switch(request)).await }).await;
-                    Ok(switched.map_err(|error| error.to_string())?.encode_to_vec())
-                }
-                PREPARE => self.prepare(message.try_get_u64() == Ok(1)).await.map(|()| Vec::new()),
-                DRAIN => self.drain(message.try_get_u64().map_err(|_| unknown())?).await.map(|()| Vec::new()),
-                COMPARE_TLS => match &self.setup.compare_tls {
-                    Some(compare) => compare().await.map(|()| Vec::new()).map_err(Problem),
-                    None => Ok(Vec::new()),
-                },
-                _ => return Err(unknown()),
-            };
-            answer.map(Bytes::from).map_err(|Problem(why)| why)
+            let message = Message::decode(message).ok_or("the members run different releases")?;
+            self.answer_message(message).await.map(Bytes::from).map_err(|problem| problem.to_string())
         })
     }
 
@@ -391,15 +313,13 @@ impl Agent for Follower {
             loop {
                 match self.session().await {
                     Ok(session) if session.is_current => return session.revision,
-                    _ => self.sleep(5 * BACKOFF_MIN).await,
+                    _ => self.sleep(READ_PAUSE).await,
                 }
             }
         })
     }
 
     fn mirrored(self: Arc<Self>, revision: Revision) -> BoxFuture<'static, ()> {
-        Box::pin(
-            async move { drop(self.mirrored.subscribe().wait_for(|mirrored| *mirrored >= revision).await) },
-        )
+        Box::pin(async move { self.until_mirrored(revision).await })
     }
 }

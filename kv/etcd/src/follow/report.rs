@@ -1,12 +1,13 @@
 //! Says which side takes writes, and how the other one is doing.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kv::follow::Phase;
 use kv::server::{Api, FollowView};
-use prost::Message;
+use prost::Message as _;
 
-use super::{Follower, REPORT, message};
+use super::{Follower, Message};
 use crate::proto::raftkvpb::{FollowReport, HashComparison, SourceContact};
 
 /// How long the leader may take to answer.
@@ -19,7 +20,7 @@ pub(crate) async fn report(api: &Api) -> FollowReport {
     if own.has_source || super::copies(&view) || super::mirrors(&view) {
         let answer = tokio::select! {
             biased;
-            answer = follow.ask(None, message(REPORT, 0)) => answer,
+            answer = follow.ask(None, Message::Report.encode()) => answer,
             () = api.sleep(TIMEOUT) => Err("the leader does not answer".to_owned()),
         };
         match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
@@ -95,7 +96,8 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
         ),
         _ if failure.is_empty() => {}
         Phase::TookOver => {
-            problems.push("`raftkv cut back` is not possible any more; run `raftkv cut finish`".to_owned())
+            let advice = "`raftkv cut back` is not possible any more; take what only the source has, then run `raftkv cut finish`";
+            problems.push(advice.to_owned());
         }
         _ => parts.push(format!("the last switch was called off: {failure}")),
     }
@@ -127,11 +129,18 @@ impl Follower {
                 age_ms: age_ms(at),
             });
         }
-        report.problems =
-            notes.problems.values().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect();
-        report
-            .problems
-            .extend(self.setup.front.as_ref().and_then(|front| front.problem()).map(str::to_owned));
+        let failures: BTreeSet<&String> = notes.problems.values().map(|failure| &failure.text).collect();
+        report.problems = failures.into_iter().cloned().collect();
+        if view.state.phase == Phase::TookOver {
+            report.problems.extend(notes.split_brain.clone());
+        }
+        if self.setup.front.as_ref().is_some_and(|front| front.bypasses_cluster()) {
+            report.problems.push(
+                "the fronts pass their clients to the source, whose writes this cluster does not get; to follow it, start this \
+                 cluster with empty data directories"
+                    .to_owned(),
+            );
+        }
         with_summary(report, &view, notes.activity.as_deref())
     }
 }

@@ -1,7 +1,6 @@
 //! Calls to the source.
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -11,66 +10,25 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response};
 use kv::command::{LeaseId, Revision};
-use prost::Message;
 use raft::clock::{self, BoxFuture, SharedClock};
-use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
+use super::problem::{Problem, Refusal, cause};
 use crate::messages::convert::{lease, lease_number, number};
 use crate::messages::header::signed;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::{self as pb};
+use crate::services::{Entropy, ServiceOptions};
 
 /// How long a call may take that does little.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member of the source may take to answer, before the next one is asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A bit in the number that identifies the source's users. Release 0.3.0 copies them without their revision, and does not set it. So
-/// its copy counts as outdated.
-const WITH_REVISION: u64 = 1 << 63;
-
-/// Ends the message about a source that answers, but not to this caller.
-pub(super) const LOGIN_ADVICE: &str = "give a user with the role `root` with --source-user";
-
-pub(super) const TOKEN_EXPIRED: &str = "the login at the source has just expired; try again";
-
-/// Why a job cannot go on now, for the operator.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Problem(pub(super) String);
-
-impl From<String> for Problem {
-    fn from(why: String) -> Self {
-        Self(why)
-    }
-}
-
-impl From<&str> for Problem {
-    fn from(why: &str) -> Self {
-        Self(why.to_owned())
-    }
-}
-
-impl From<Status> for Problem {
-    fn from(status: Status) -> Self {
-        if status.message().ends_with("invalid auth token") {
-            return TOKEN_EXPIRED.into();
-        }
-        Self(format!("a call to the source has failed: {}", cause(&status)))
-    }
-}
-
-/// The library's own message for a failed connection names no cause.
-fn cause(status: &Status) -> String {
-    let last = std::iter::successors(status.source(), |error| (*error).source()).last();
-    last.map_or_else(|| status.message().to_owned(), ToString::to_string)
-}
 
 type Call = dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Status>> + Send + Sync;
 
@@ -97,6 +55,15 @@ impl Endpoint {
             })
         };
         Self { name: name.into(), call: Arc::new(call), token: Arc::default() }
+    }
+
+    /// The same member, for calls with another token or without one.
+    pub(super) fn with_token(&self, token: Option<&'static str>) -> Self {
+        Self { token: Arc::new(Mutex::new(token.map(HeaderValue::from_static))), ..self.clone() }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
     }
 
     fn set_token(&self, token: Option<HeaderValue>) {
@@ -129,6 +96,7 @@ pub struct Source {
     preferred: AtomicUsize,
     login: Option<pb::AuthenticateRequest>,
     clock: SharedClock,
+    pub(crate) entropy: Entropy,
 }
 
 /// A member of the source that has just answered.
@@ -148,7 +116,8 @@ impl Source {
     /// The store at these endpoints. A [`Front`](super::Front) stands before the first one.
     #[must_use]
     pub fn new(endpoints: Vec<Endpoint>, clock: SharedClock) -> Self {
-        Self { endpoints, preferred: AtomicUsize::new(0), login: None, clock }
+        let entropy = ServiceOptions::default().entropy;
+        Self { endpoints, preferred: AtomicUsize::new(0), login: None, clock, entropy }
     }
 
     /// Logs in as a user with the role `root`, if the source asks for one.
@@ -170,11 +139,10 @@ impl Source {
                     self.preferred.store(at, Ordering::Relaxed);
                     return Ok(session);
                 }
-                Err(Problem(why)) => failures.push(why),
+                Err(problem) => failures.push(problem),
             }
         }
-        failures.sort();
-        Err(failures.join("; ").into())
+        Err(Problem::Everywhere(failures))
     }
 
     pub(super) async fn session_at(&self, at: usize, cluster: u64) -> Result<Session, Problem> {
@@ -201,11 +169,11 @@ impl Source {
             };
         }
         let header = header.map_err(|status| {
-            match needs_login(&status) || status.message().contains("authentication failed") {
-                true => {
-                    format!("the source at {} refuses: {}; {LOGIN_ADVICE}", endpoint.name, status.message())
-                }
-                false => format!("the source at {} does not answer: {}", endpoint.name, cause(&status)),
+            let endpoint = endpoint.name.to_string();
+            if needs_login(&status) {
+                Problem::LoginRefused { endpoint, reason: status.message().to_owned() }
+            } else {
+                Problem::Unreachable { endpoint, cause: cause(&status) }
             }
         })?;
         if cluster != 0 && header.cluster_id != cluster {
@@ -222,20 +190,18 @@ impl Source {
     /// Early releases of etcd 3.4 do. Go's client sends its old token with each login.
     pub(super) async fn refuses_login_with_old_token(&self, session: &Session) -> bool {
         let Some(login) = self.login.clone() else { return false };
-        let token = Arc::new(Mutex::new(Some(HeaderValue::from_static("old"))));
-        let answer = session
-            .call(AuthClient::new(Endpoint { token, ..session.endpoint.clone() }).authenticate(login))
-            .await;
-        answer.is_err_and(|status| status.message().ends_with("invalid auth token"))
+        let mut client = AuthClient::new(session.endpoint.with_token(Some("old")));
+        let answer = session.call(client.authenticate(login)).await;
+        answer.is_err_and(|status| Refusal::of(&status) == Some(Refusal::InvalidToken))
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
         let Some(login) = self.login.clone() else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.
-        let mut anonymous = AuthClient::new(Endpoint { token: Arc::default(), ..session.endpoint.clone() });
+        let mut anonymous = AuthClient::new(session.endpoint.with_token(None));
         match session.call(anonymous.authenticate(login)).await {
             Ok(answer) => session.endpoint.set_token(answer.token.parse().ok()),
-            Err(status) if status.message().ends_with("authentication is not enabled") => {
+            Err(status) if Refusal::of(&status) == Some(Refusal::AuthenticationDisabled) => {
                 session.endpoint.set_token(None)
             }
             Err(status) => return Err(status),
@@ -245,22 +211,15 @@ impl Source {
 }
 
 fn is_not_current(status: &Status) -> bool {
-    status.message().ends_with(kv::follow::NOT_CURRENT)
+    Refusal::of(status) == Some(Refusal::NotCurrent)
 }
 
 fn needs_login(status: &Status) -> bool {
-    let texts = [
-        "user name is empty",
-        "revision of auth store is old",
-        "revision in header is old",
-        "authentication is not enabled",
-    ];
-    matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
-        || texts.iter().any(|text| status.message().ends_with(text))
+    Refusal::of(status).is_some_and(Refusal::concerns_login)
 }
 
 /// The cheapest read.
-fn probe(revision: Revision, serializable: bool) -> pb::RangeRequest {
+pub(super) fn probe(revision: Revision, serializable: bool) -> pb::RangeRequest {
     let key = Bytes::from_static(b"\0");
     pb::RangeRequest { key, count_only: true, revision: signed(revision), serializable, ..Default::default() }
 }
@@ -281,7 +240,7 @@ impl Session {
         LeaseClient::new(self.endpoint.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    fn auth(&self) -> AuthClient<Endpoint> {
+    pub(super) fn auth(&self) -> AuthClient<Endpoint> {
         AuthClient::new(self.endpoint.clone())
     }
 
@@ -325,9 +284,11 @@ impl Session {
     }
 
     pub(super) async fn is_compacted(&self, revision: Revision) -> Result<bool, Problem> {
-        match self.call(self.kv().range(probe(revision, true))).await {
+        // etcd's gRPC proxy answers a request that it has seen before from its cache. The limit makes each one new.
+        let request = pb::RangeRequest { limit: signed(self.clock.now().0), ..probe(revision, true) };
+        match self.call(self.kv().range(request)).await {
             Err(status) if status.code() == Code::OutOfRange => {
-                Ok(status.message().ends_with("has been compacted"))
+                Ok(Refusal::of(&status) == Some(Refusal::Compacted))
             }
             answer => Ok(answer.map(|_| false)?),
         }
@@ -368,7 +329,7 @@ impl Session {
         let request =
             pb::LeaseGrantRequest { id: lease_number(Some(lease)), ttl: signed(ttl_ms.div_ceil(1_000)) };
         match self.call(self.lease().lease_grant(request)).await {
-            Err(status) if !status.message().ends_with("lease already exists") => Err(status.into()),
+            Err(status) if Refusal::of(&status) != Some(Refusal::LeaseExists) => Err(status.into()),
             _ => Ok(()),
         }
     }
@@ -382,30 +343,6 @@ impl Session {
             Err(status) if status.code() == Code::NotFound => Ok(None),
             answer => Ok(Some(number(answer?.header.unwrap_or_default().revision))),
         }
-    }
-
-    /// A number that changes with the users and roles, and whether it also covers their passwords. etcd 3.4 does not count changes.
-    pub(super) async fn users(&self) -> Result<(u64, bool), Problem> {
-        let status = self.call(self.auth().auth_status(pb::AuthStatusRequest {})).await;
-        if !status.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
-            let status = status?;
-            return Ok((WITH_REVISION | status.auth_revision << 1 | u64::from(status.enabled), true));
-        }
-        let users = self.call(self.auth().user_list(pb::AuthUserListRequest {})).await?.users;
-        let (mut all, has_none) = (Sha256::new(), users.is_empty());
-        for name in users {
-            let user = self.call(self.auth().user_get(pb::AuthUserGetRequest { name: name.clone() })).await?;
-            all.update(format!("{name:?} {:?}", user.roles));
-        }
-        for role in self.call(self.auth().role_list(pb::AuthRoleListRequest {})).await?.roles {
-            let found =
-                self.call(self.auth().role_get(pb::AuthRoleGetRequest { role: role.clone() })).await?;
-            all.update(
-                [role.into_bytes(), pb::AuthRoleGetResponse { header: None, ..found }.encode_to_vec()]
-                    .concat(),
-            );
-        }
-        Ok((all.finalize().first_chunk().map_or(0, |start| u64::from_le_bytes(*start)), has_none))
     }
 }
 
@@ -437,12 +374,5 @@ mod tests {
         assert_eq!(requests.next().now_or_never(), None);
         drop(call);
         assert_eq!(requests.next().now_or_never(), Some(None));
-    }
-
-    #[test]
-    fn a_token_from_before_a_change_of_the_users_is_replaced_in_each_release_of_etcd() {
-        assert!(needs_login(&Status::unknown("auth: revision in header is old")));
-        assert!(needs_login(&Status::invalid_argument("etcdserver: revision of auth store is old")));
-        assert!(!needs_login(&Status::unavailable("etcdserver: no leader")));
     }
 }

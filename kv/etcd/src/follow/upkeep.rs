@@ -1,32 +1,24 @@
-//! What a watch does not tell: when to begin, compactions, changes of users, and whether both histories are equal.
+//! What a watch does not tell: when to begin, compactions, leases, and changes of users. Also finds a leader that reaches the source.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv::command::Revision;
 use kv::follow::{Event, Phase};
+use kv::internal::{AskError, Recipient, ask_agent};
 use raft::core::NodeId;
 use tonic::Code;
 
-use super::{Follower, PREPARE, Problem, Session, leases, mirrors};
-use crate::messages::convert::number;
-use crate::proto::etcdserverpb::HashKvRequest;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use super::{Follower, Message, Problem, Session, leases};
 use crate::proto::raftkvpb::follow_client::FollowClient;
 use crate::proto::raftkvpb::{FenceRequest, FollowReport, FollowReportRequest};
 
 pub(super) const BEGIN: &str = "begin";
 pub(super) const POLL: &str = "poll";
-pub(super) const COMPARE: &str = "compare";
 
-const POLL_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const POLL_PAUSE: Duration = Duration::from_secs(1);
 /// The leases are listed in one of so many polls.
 const LEASE_POLLS: u64 = 5;
-/// etcd commits no writes while it hashes. So the pause until the next comparison is this many times as long, within these bounds.
-const COMPARE_FACTOR: u32 = 1_000;
-const COMPARE_PAUSE: Duration = Duration::from_secs(10);
-const COMPARE_PAUSE_MAX: Duration = Duration::from_secs(3_600);
-const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// A leader that has not reached the source for this long looks for a member that does.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
@@ -46,17 +38,6 @@ impl Session {
             Err(status) if request.lift && status.code() == Code::Unimplemented => Ok(0),
             answer => Ok(answer?.revision),
         }
-    }
-
-    /// The hash of the whole history, its newest revision, and its oldest readable one.
-    pub(crate) async fn hash(&self, revision: Revision) -> Result<(u32, Revision, Revision), Problem> {
-        let (mut client, revision) = (MaintenanceClient::new(self.endpoint.clone()), revision.cast_signed());
-        let found = self.within(HASH_TIMEOUT, client.hash_kv(HashKvRequest { revision })).await?;
-        // etcd 3.4 has no field for it.
-        let hashed = [found.hash_revision, revision, found.header.unwrap_or_default().revision]
-            .into_iter()
-            .find(|it| *it > 0);
-        Ok((found.hash, number(hashed.unwrap_or(0)), number(found.compact_revision)))
     }
 }
 
@@ -105,16 +86,21 @@ impl Follower {
                 .await?;
         }
         for round in 0.. {
-            let (view, session) = (self.view(), self.session().await?);
+            let view = self.view();
+            let session = match self.session().await {
+                Err(problem) if problem.is_login_refused() => {
+                    self.refuse_strangers().await?;
+                    return Err(problem);
+                }
+                session => session?,
+            };
             self.note_contact(session.revision);
             if view.state.users.is_some() && !view.state.is_loading(view.revision) {
                 self.copy_compaction(&session, state.turn).await?;
                 if round % LEASE_POLLS == 0 {
                     self.copy_leases(&session, state.turn, false).await?;
                 }
-                if Some(session.users().await?.0) != self.view().state.users {
-                    self.wants_snapshot.send_replace(true);
-                }
+                self.poll_users(&session).await?;
             }
             if !session.is_current {
                 return Err("the source takes no writes itself, so another store may have newer ones".into());
@@ -136,86 +122,13 @@ impl Follower {
         }
     }
 
-    pub(super) async fn compare(&self) -> Result<(), Problem> {
-        loop {
-            let pause = (COMPARE_FACTOR * self.notes().hashing)
-                .max(COMPARE_PAUSE)
-                .min(raft::drawn!(COMPARE_PAUSE_MAX, 2_000));
-            let (view, hashes) = (self.view(), self.notes().hashes);
-            let contact = self.notes().contact;
-            let is_due = hashes.is_none_or(|(.., at)| self.since(at) >= pause);
-            let is_copying = view.state.users.is_none()
-                || self.notes().activity.is_some()
-                || view.state.is_loading(view.revision);
-            if is_due && !is_copying && contact.is_some_and(|(_, at)| self.since(at) < 2 * POLL_PAUSE) {
-                let began = self.clock.now();
-                if let Err(Problem(why)) = self.compare_now().await {
-                    self.note_problem(COMPARE, why);
-                }
-                // The source must not spend its time on hashes.
-                self.sleep((4 * self.since(began)).min(Duration::from_secs(60))).await;
-            }
-            self.sleep(POLL_PAUSE / 4).await;
-        }
-    }
-
-    async fn compare_now(&self) -> Result<(), Problem> {
-        let (before, session) = (self.view(), self.session().await?);
-        if before.compacted > 1 && !session.is_compacted(before.compacted - 1).await? {
-            let revision = before.compacted;
-            return match mirrors(&before) {
-                true => Ok(()),
-                false => Err(format!(
-                    "cannot compare the hashes until the source is compacted up to revision {revision}"
-                )
-                .into()),
-            };
-        }
-        let began = self.clock.now();
-        let (theirs, revision, compacted) = session.hash(0).await?;
-        self.notes().hashing = self.since(began);
-        raft::internal::task_step("follow/source-hashed").await;
-        let is_there =
-            |view: &kv::server::FollowView| view.revision >= revision && view.compacted.max(1) >= compacted;
-        let caught_up =
-            raft::clock::timeout(&*self.clock, SILENCE_MAX, self.api.follow().until(is_there)).await;
-        // A compaction in between only means that the next attempt counts.
-        let Some(own) = caught_up.ok().filter(|view| view.compacted.max(1) == compacted.max(1)) else {
-            return Ok(());
-        };
-        let hash = self
-            .api
-            .data()
-            .hash(Some(revision))
-            .await
-            .map_err(|error| format!("cannot hash this cluster: {error}"))?;
-        if hash.compacted != own.compacted || own.state.turn != before.state.turn {
-            return Ok(());
-        }
-        let is_equal = hash.hash == u64::from(theirs);
-        self.notes().hashes = Some((revision, is_equal, self.clock.now()));
-        self.note_success(COMPARE);
-        if !is_equal {
-            tracing::error!(
-                revision,
-                own = hash.hash,
-                source = theirs,
-                "the hashes of this cluster and its source differ"
-            );
-        }
-        if !is_equal && mirrors(&own) {
-            return self.end_way_back(format!("the source has another hash at revision {revision}")).await;
-        }
-        Ok(())
-    }
-
     /// A leader without a source would neither copy nor replay.
     pub(super) async fn replace_idle_leader(&self) -> Result<(), Problem> {
         loop {
             self.sleep(SILENCE_MAX / 2).await;
-            let answer = self.api.follow().ask(None, super::message(super::REPORT, 0)).await;
-            if answer.is_err_and(|why| why.ends_with(kv::follow::NO_SOURCE)) {
-                tracing::warn!("taking the leadership from a member that {}", kv::follow::NO_SOURCE);
+            let answer = ask_agent(&self.api, Recipient::Leader, Message::Report.encode()).await;
+            if let Err(idle @ AskError::NoAgent(_)) = answer {
+                tracing::warn!("taking the leadership, because {idle}");
                 let _ = self
                     .api
                     .cluster()
@@ -235,7 +148,10 @@ impl Follower {
                 continue;
             }
             let members = self.api.follow().members();
-            let answers = join_all(members.iter().map(|member| self.ask(*member, PREPARE, 0))).await;
+            let answers = join_all(
+                members.iter().map(|member| self.ask(*member, Message::Prepare { renews_leases: false })),
+            )
+            .await;
             for (member, _) in members.into_iter().zip(answers).filter(|(_, answer)| answer.is_ok()) {
                 tracing::warn!(to = member.0, "handing the leadership to a member that reaches the source");
                 if self.api.cluster().transfer_leader(Some(member)).await.is_ok() {

@@ -1,6 +1,7 @@
 //! The Cluster service: the members.
 
 use kv::client::Consistency;
+use kv::follow::Phase;
 use kv::server::{Api, MemberChangeError};
 use kv::wire::{Member, MemberRole};
 use raft::address;
@@ -59,7 +60,20 @@ impl Cluster {
     async fn listed(&self, consistency: Consistency) -> Result<Vec<pb::Member>, Status> {
         let cluster = self.api.monitor().member_state().cluster;
         let members = self.members(consistency).await?;
-        Ok(members.into_iter().map(|member| self.describe(cluster, member)).collect())
+        let mut listed: Vec<_> = members.into_iter().map(|member| self.describe(cluster, member)).collect();
+        // After the end of the way back, only the fronts themselves know their URLs.
+        let follow = self.api.follow();
+        if follow.has_agent() && follow.view().is_some_and(|view| view.state.phase == Phase::TookOver) {
+            for front in crate::follow::front_reports(&self.api).await {
+                let member = listed.iter_mut().find(|member| member.id == member_id(cluster, front.member));
+                if let Some(member) =
+                    member.filter(|_| !front.urls.is_empty() && !raft::mutant!("finish-unlists-fronts"))
+                {
+                    member.client_ur_ls = front.urls;
+                }
+            }
+        }
+        Ok(listed)
     }
 
     fn header(&self) -> Option<pb::ResponseHeader> {

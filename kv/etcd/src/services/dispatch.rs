@@ -20,6 +20,7 @@ use super::cluster::Cluster;
 use super::condition::Condition;
 use super::election::Election;
 use super::follow::Follow;
+use super::fronts::Fronts;
 use super::grpc::requests::{self, Early, Received, RequestBody};
 use super::grpc::responses::{self, REPORT_BYTES};
 use super::grpc::traffic::Traffic;
@@ -47,6 +48,7 @@ use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::grpc::health::v1::health_server::HealthServer;
 use crate::proto::raftkvpb::condition_server::ConditionServer;
 use crate::proto::raftkvpb::follow_server::FollowServer;
+use crate::proto::raftkvpb::fronts_server::FrontsServer;
 use crate::proto::raftkvpb::health_reports_server::HealthReportsServer;
 use crate::proto::raftkvpb::history_server::HistoryServer;
 use crate::proto::raftkvpb::journal_server::JournalServer;
@@ -239,6 +241,7 @@ async fn dispatch_generated(
         Some("etcdserverpb.Auth") => call!(AuthServer::new(Auth(api, resources))),
         Some("raftkvpb.Condition") => call!(ConditionServer::new(Condition(api))),
         Some("raftkvpb.Follow") => call!(FollowServer::new(Follow(api))),
+        Some("raftkvpb.Fronts") => call!(FrontsServer::new(Fronts(api))),
         Some("raftkvpb.History") => call!(HistoryServer::new(History(api))),
         Some("raftkvpb.Journal") => call!(JournalServer::new(Journal(api))),
         Some("raftkvpb.HealthReports") => call!(HealthReportsServer::new(HealthReports(api))),

@@ -17,6 +17,7 @@ mod connection;
 pub(crate) mod dispatch;
 mod election;
 mod follow;
+mod fronts;
 pub(crate) mod grpc;
 pub(crate) mod health;
 mod health_reports;

@@ -106,6 +106,8 @@ const EXPECTED: &[(&str, Option<&str>, &str, Who)] = &[
     ("Condition.Report", None, "{}", Nobody),
     ("HealthReports.Collect", None, "{}", Nobody),
     ("Follow.Report", None, "{}", Nobody),
+    ("Fronts.Collect", None, "{}", Nobody),
+    ("Fronts.CollectWithHosts", None, "{}", Root),
     ("Follow.Switch", None, "{}", Root),
     ("Follow.Fence", None, "{}", Root),
     ("Usage.Top", None, "{}", Root),

@@ -1,7 +1,8 @@
 //! What the task that [follows](crate::follow) a source needs of its member.
 
+use std::fmt::Display;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use super::parts::Follow;
 use super::{Api, Service};
 use crate::client::Consistency;
 use crate::command::{Caller, CommandBody, LeaseId, Operation, Response, Revision};
-use crate::follow::{Changes, FollowState, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
+use crate::follow::{Changes, FollowState, NO_SOURCE, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
 use crate::server::local::{Attached, run_on};
 use crate::state_machine::{KvReader, ReadError};
 use crate::version::ClusterVersion;
@@ -28,6 +29,11 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// After this time, a closed cluster ends its watches, so that their clients move on. A standby needs its watch during a switch.
 const CLOSED_MAX: Duration = Duration::from_secs(10);
+
+/// How long a connection lasts at a site that clients should leave. Each new one is a chance to reach the other site.
+const DISMISSAL_PAUSE: Duration = Duration::from_secs(1);
+/// For how long a site that follows its standby counts as one that clients should leave. A load balancer needs some time to notice.
+const DISMISSING_MAX: Duration = Duration::from_secs(60);
 
 /// A call to another member may take a minute.
 const PING_PAUSE: Duration = Duration::from_millis(200);
@@ -45,6 +51,88 @@ pub trait Agent: Send + Sync {
 
     /// Completes when this member knows that the source has got this revision on the way back.
     fn mirrored(self: Arc<Self>, revision: Revision) -> BoxFuture<'static, ()>;
+}
+
+/// Why [`ask_agent`] has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AskError {
+    /// The member has no source.
+    #[error("member {} {NO_SOURCE}", .0.0)]
+    NoAgent(NodeId),
+    /// It does not answer, or its agent answers with this error.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Whose agent is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recipient {
+    /// The leader's.
+    Leader,
+    /// That of this member, which answers even while it has no cluster.
+    Own,
+    /// That of any member.
+    Member(NodeId),
+}
+
+/// [`Follow::ask`] with a typed error.
+///
+/// # Errors
+/// See [`AskError`].
+pub async fn ask_agent(api: &Api, recipient: Recipient, message: Bytes) -> Result<Bytes, AskError> {
+    let follow = api.follow();
+    let member = match recipient {
+        Recipient::Leader => follow.or_leader(None).map_err(AskError::Failed)?,
+        Recipient::Own => {
+            let agent = api.service.agent().ok_or(AskError::NoAgent(api.service.local.options.id))?;
+            return agent.answer(message).await.map_err(AskError::Failed);
+        }
+        Recipient::Member(member) => member,
+    };
+    follow.ask(Some(member), message).await.map_err(|text| {
+        // Between members, an error is a text. That is the format of release 0.3.0.
+        let no_agent = AskError::NoAgent(member);
+        if text == no_agent.to_string() { no_agent } else { AskError::Failed(text) }
+    })
+}
+
+/// Why [`propose_step`] has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// The entry is larger than this member allows.
+    #[error("the command has {bytes} bytes; the limit is {limit}; raise --max-request-bytes")]
+    TooLarge {
+        /// The size of the entry.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// This member does not lead, or the entry is refused. It may still be applied.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// [`Follow::propose`] with a typed error.
+///
+/// # Errors
+/// See [`ProposeError`].
+pub async fn propose_step(api: &Api, step: &Step) -> Result<bool, ProposeError> {
+    let failed = |error: &dyn Display| ProposeError::Failed(error.to_string());
+    let node = api.follow().node().map_err(ProposeError::Failed)?;
+    let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+    allowed.map_err(|error| failed(&error))?;
+    let applied = node.raft.propose_start(step.encode(), step.growth()).map_err(|reason| match reason {
+        Reason::TooLarge { bytes, limit } => ProposeError::TooLarge { bytes, limit },
+        other => failed(&other),
+    })?;
+    let response = applied.await.map_err(|_| failed(&Reason::Stopped))?;
+    Ok(!matches!(response.map_err(|error| failed(&error))?, Response::Refused(_)))
+}
+
+/// Whether the member behind `api` compacts the history by itself while it leads.
+#[must_use]
+pub fn compacts_automatically(api: &Api) -> bool {
+    api.service.local.options.auto_compaction.is_some()
 }
 
 /// A request of one member to another.
@@ -230,16 +318,7 @@ impl<'a> Follow<'a> {
     /// # Errors
     /// This member does not lead, or the entry is refused. It may still be applied.
     pub async fn propose(self, step: &Step) -> Result<bool, String> {
-        let node = self.node()?;
-        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
-        allowed.map_err(|error| error.to_string())?;
-        let applied =
-            node.raft.propose_start(step.encode(), step.growth()).map_err(|reason| match reason {
-                Reason::TooLarge { .. } => format!("{reason}; raise --max-request-bytes"),
-                _ => reason.to_string(),
-            })?;
-        let response = applied.await.map_err(|_| Reason::Stopped.to_string())?;
-        Ok(!matches!(response.map_err(|error| error.to_string())?, Response::Refused(_)))
+        propose_step(self.0, step).await.map_err(|error| error.to_string())
     }
 
     /// Like [`propose`](Self::propose), on any member.
@@ -258,9 +337,14 @@ impl<'a> Follow<'a> {
         self.call(member, Call::Agent(message)).await
     }
 
+    fn or_leader(self, member: Option<NodeId>) -> Result<NodeId, String> {
+        let leader = self.node()?.leadership.borrow().leader;
+        member.or(leader).ok_or_else(|| "the cluster has no leader".to_owned())
+    }
+
     async fn call(self, member: Option<NodeId>, call: Call) -> Result<Bytes, String> {
         let node = self.node()?;
-        let member = member.or(node.leadership.borrow().leader).ok_or("the cluster has no leader")?;
+        let member = self.or_leader(member)?;
         if member == node.raft.id() {
             return self.answer(call).await;
         }
@@ -292,9 +376,7 @@ impl<'a> Follow<'a> {
             Call::Ping => Ok(Bytes::new()),
             Call::Agent(message) => match self.service.agent() {
                 Some(agent) => agent.answer(message).await,
-                None => {
-                    Err(format!("member {} {}", self.service.local.options.id.0, crate::follow::NO_SOURCE))
-                }
+                None => Err(AskError::NoAgent(self.service.local.options.id).to_string()),
             },
         }
     }
@@ -310,6 +392,45 @@ pub(super) async fn answer(service: Weak<Service>, request: PeerRequest) {
 }
 
 impl Service {
+    /// Completes when a connection should end, because another site has taken over. A client behind a load balancer would
+    /// otherwise stay here, where it can neither write nor renew its lease.
+    pub(in crate::server) async fn dismisses_clients(&self) {
+        let clock = &*self.local.clock;
+        let node = loop {
+            match self.local.node() {
+                Some(node) => break node,
+                None => clock::sleep(clock, DISMISSAL_PAUSE).await,
+            }
+        };
+        loop {
+            let mut changed = pin!(node.watches.users_changed().notified());
+            changed.as_mut().enable();
+            if !self.should_be_left(node) {
+                changed.await;
+                continue;
+            }
+            // A switch that is called off soon opens this site again.
+            clock::sleep(clock, DISMISSAL_PAUSE).await;
+            if self.should_be_left(node) && !raft::mutant!("closed-site-keeps-clients") {
+                return;
+            }
+        }
+    }
+
+    /// Whether this site is closed, or was closed a moment ago and now follows its standby.
+    fn should_be_left(&self, node: &Attached) -> bool {
+        let state = node.reader.follow().0;
+        if state.takes_writes() {
+            return false;
+        }
+        let now = self.local.clock.now();
+        let mut closed_at = self.closed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.fence.is_some() {
+            *closed_at = Some(now);
+        }
+        closed_at.is_some_and(|at| now.since(at) < DISMISSING_MAX)
+    }
+
     fn agent(&self) -> Option<Arc<dyn Agent>> {
         self.agent.get()?.upgrade()
     }

@@ -13,7 +13,7 @@ mod concerns;
 mod damage;
 mod deletes;
 mod expansion;
-mod follow;
+pub(crate) mod follow;
 pub(crate) mod health;
 mod lease;
 mod limits;
@@ -124,6 +124,8 @@ pub(crate) struct Service {
     pub(crate) client: OnceLock<Client>,
     agent: OnceLock<Weak<dyn Agent>>,
     follower_health: OnceLock<health::FollowerHealth>,
+    /// When this member last saw a standby's fence.
+    closed_at: std::sync::Mutex<Option<raft::clock::Monotonic>>,
 }
 
 /// A request that this member works on.
@@ -208,6 +210,7 @@ impl Service {
                 client: OnceLock::new(),
                 agent: OnceLock::new(),
                 follower_health: OnceLock::new(),
+                closed_at: std::sync::Mutex::default(),
             }
         })
     }

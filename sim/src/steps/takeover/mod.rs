@@ -6,12 +6,14 @@
 //! - Without a fault, a switch succeeds, and the way back stays open.
 //! - A command that must be refused changes nothing.
 //! - A member that is cut off during a switch passes its clients through again, if the source takes writes.
+//! - The copy is a harmless guest (`guest`).
 //! - A copy that is recovered takes no writes until it is promoted.
 //! - Both sides have equal hashes and the same users.
 //! - A promotion without the source loses only what its plan names, and uses no revision again.
 
 mod clients;
 mod difference;
+mod guest;
 mod keyless_lease;
 mod ledger;
 mod races;
@@ -44,7 +46,7 @@ use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 use crate::workload::grpc::{self, Channel};
 use clients::{Client, put, revision};
-use sites::{ALL, CLIENTS, Layout, NEW, OLD, PASSWORD, Sites, Volume, name, own_address};
+use sites::{ALL, CLIENTS, Layout, NEW, OLD, Sites, Volume, name, own_address};
 
 const SUCCEEDS: &str = "a switch succeeds when nothing fails";
 const REFUSED: &str = "a switch that would lose writes is refused";
@@ -71,8 +73,10 @@ pub(super) async fn run(
     context.count("steps_of_the_operator");
     let sites = Sites::new(context, layout, Random::new(random.next_u64()));
     let client = Client { sites: sites.clone(), ledger: Arc::default(), is_over: Arc::default(), random };
-    let (mut operator, host) =
-        (Operator { sites, client, users: Vec::new() }, Handle::current().create_node().name("c").build());
+    let (mut operator, host) = (
+        Operator { sites, client, users: Vec::new(), has_authentication: false },
+        Handle::current().create_node().name("c").build(),
+    );
     let result = Box::pin(operator.run(&host)).await;
     Handle::current().kill(host.id());
     ALL.for_each(|host| operator.sites.stop(host));
@@ -84,6 +88,7 @@ struct Operator {
     client: Client,
     /// The users that the operator has added, besides `root`.
     users: Vec<String>,
+    has_authentication: bool,
 }
 
 impl Operator {
@@ -173,8 +178,9 @@ impl Operator {
         .await
     }
 
-    /// Clients that take their endpoints from the list of members must stay at the fronts.
-    async fn expect_fronts_listed(&mut self) -> Result<(), Failure> {
+    /// Clients that take their endpoints from the list of members must stay at the fronts. If the way back has ended by a fault, and
+    /// not because the operator `has_finished` it, a member may have restarted since, and no longer know its URL.
+    async fn expect_fronts_listed(&mut self, has_finished: bool) -> Result<(), Failure> {
         self.until(LISTED, async |this| {
             let (mut cluster, request) =
                 (ClusterClient::new(this.member_of(NEW)), pb::MemberListRequest { linearizable: true });
@@ -182,7 +188,7 @@ impl Operator {
                 this.client.call(cluster.member_list(request)).await.map_err(|status| status.to_string())?;
             let urls: Vec<_> = listed.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             let is_right = urls.len() == NEW.len() && urls.iter().all(|url| url.ends_with(":front"));
-            if is_right || this.report(NEW).await?.phase == "took_over" {
+            if is_right || (!has_finished && this.report(NEW).await?.phase == "took_over") {
                 Ok(())
             } else {
                 Err(format!("{urls:?}"))
@@ -194,29 +200,7 @@ impl Operator {
     /// Gives the old cluster a history, and in some runs users.
     async fn fill(&mut self) -> Result<(), Failure> {
         if self.random().chance(400) {
-            self.until(SUCCEEDS, async |this| {
-                let (mut auth, (name, password)) =
-                    (AuthClient::new(this.member_of(OLD)), ("root".to_owned(), PASSWORD.to_owned()));
-                let _ = this
-                    .client
-                    .call(auth.user_add(pb::AuthUserAddRequest {
-                        name: name.clone(),
-                        password,
-                        ..Default::default()
-                    }))
-                    .await;
-                let _ = this
-                    .client
-                    .call(
-                        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.clone(), role: name }),
-                    )
-                    .await;
-                this.client
-                    .call(auth.auth_enable(pb::AuthEnableRequest {}))
-                    .await
-                    .map_err(|status| status.to_string())
-            })
-            .await?;
+            self.enable_authentication(OLD).await?;
         }
         self.until(SUCCEEDS, async |this| {
             this.write_and_compact(OLD).await;
@@ -375,14 +359,7 @@ impl Operator {
         let _ = self.command(NEW, action, false).await;
         cutting.abort();
         if self.wait_for_phase(NEW, &["following", "mirroring", "took_over"]).await?.phase == "following" {
-            self.until(PASSES, async |this| {
-                let mut kv = KvClient::new(this.sites.channel(format!("{}:front", name(host))));
-                this.client
-                    .call(kv.put(put("passed", "", 0)))
-                    .await
-                    .map_err(|status| format!("{}: {status}", name(host)))
-            })
-            .await?;
+            self.until(PASSES, async |this| this.put_at_front(host).await).await?;
         }
         self.sites.network.heal_all();
         Ok(())
@@ -392,6 +369,12 @@ impl Operator {
     async fn follow(&mut self, copy: Range<usize>, source: Range<usize>) -> Result<(), Failure> {
         let duration_ns = self.random().below(2 * SECOND);
         self.pass(duration_ns).await?;
+        if !self.has_authentication && self.draws("authentication while following", 60) {
+            self.lock_source(copy.clone(), source.clone()).await?;
+        }
+        if self.sites.layout.has_fronts && self.draws("a wiped member", 60) {
+            self.wipe_member().await?;
+        }
         match self.random().below(6) {
             0 | 1 => {
                 self.note("a compaction overtakes the copy");
@@ -444,7 +427,14 @@ impl Operator {
             self.switch(NEW, Action::Cut, &["mirroring", "took_over"], there).await?;
             self.expect_users(NEW).await?;
             self.expect_regranted(NEW, lease).await?;
-            self.expect_fronts_listed().await?;
+            self.expect_fronts_listed(false).await?;
+            if self.draws("the end of the way back", 30)
+                && self.report(NEW).await.is_ok_and(|it| it.phase == "mirroring")
+            {
+                self.switch(NEW, Action::Finish, &["took_over"], false).await?;
+                self.expect_fronts_listed(true).await?;
+                return self.lose_marks().await.map(|()| false);
+            }
             let has_foreign_write = self.serve_clients().await?;
             if has_foreign_write {
                 self.expect_refusal(NEW, Action::Back, "something else has written to the source").await?;
@@ -467,6 +457,9 @@ impl Operator {
     async fn serve_clients(&mut self) -> Result<bool, Failure> {
         let duration_ns = self.random().below(4 * SECOND);
         self.pass(duration_ns).await?;
+        if self.draws("lost marks", 100) {
+            self.lose_marks().await?;
+        }
         match self.random().below(12) {
             0 => {
                 self.note("the operator writes to the hidden source");

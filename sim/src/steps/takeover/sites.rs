@@ -155,13 +155,7 @@ impl Sites {
         let (process, sites) = (crate::cluster::other_process(&self.context, host, name(host)), self.clone());
         let (volume, seed) = (machines[host].volume.clone(), random.next_u64());
         process.spawn(async move {
-            let why = Box::pin(sites.serve(host, seed, &volume)).await;
-            if !volume.is_stray && !volume.disk.is_off() {
-                sites
-                    .context
-                    .invariants
-                    .fail(Failure::new("no node stops unexpectedly", format!("{}: {why}", name(host))));
-            }
+            Box::pin(sites.serve(host, seed, &volume)).await;
         });
         machines[host].process = Some(process);
     }
@@ -224,8 +218,8 @@ impl Sites {
         Ok(())
     }
 
-    /// What `raftkv serve` does. Returns why it has ended.
-    async fn serve(&self, host: usize, seed: u64, volume: &Volume) -> String {
+    /// What `raftkv serve` does.
+    async fn serve(&self, host: usize, seed: u64, volume: &Volume) {
         let environment =
             small_node::environment(&self.context, (&self.network, &self.trace), host, seed, &volume.disk);
         let (mut setup, sites) = (self.setup(host, seed, volume), self.clone());
@@ -235,20 +229,39 @@ impl Sites {
             drop(former);
             services(api)
         });
+        let mut running_front = None;
         if NEW.contains(&host) || self.state.lock().1[host].has_source {
-            let following = self.following(host, &environment).await;
-            setup.server.net =
-                following.front.as_ref().map(|front| front.feed(environment.net.clone(), own_address(host)));
+            let following = self.following(host, seed, &environment);
+            if let Some(front) = following.front.clone() {
+                let listener = environment.net.listen(&format!("{}:front", name(host))).await;
+                let plain = Arc::new(|stream, from| (stream, from));
+                let accepting = tokio::spawn(Arc::clone(&front).run(
+                    listener.expect("the address is free"),
+                    plain,
+                    1_000,
+                ));
+                setup.server.net = Some(front.feed(environment.net.clone(), own_address(host)));
+                running_front = Some((front, accepting));
+            }
             make = following.add_to(make);
         }
         setup.server.front_end = Some(make);
-        match Box::pin(Node::start(setup, environment)).await {
+        let why = match Box::pin(Node::start(setup, environment)).await {
             Ok(node) => node.stopped().await.to_string(),
             Err(error) => error.to_string(),
+        };
+        if !volume.is_stray && !volume.disk.is_off() {
+            self.context
+                .invariants
+                .fail(Failure::new("no node stops unexpectedly", format!("{}: {why}", name(host))));
+        }
+        if let Some((front, accepting)) = running_front {
+            etcd::internal::outlive_member(&front).await;
+            accepting.abort();
         }
     }
 
-    async fn following(&self, host: usize, environment: &Environment) -> Setup {
+    fn following(&self, host: usize, seed: u64, environment: &Environment) -> Setup {
         let Environment { clock, net, disk, blocking } = environment.clone();
         let others = (0..if self.layout.is_local { 1 } else { 3 })
             .map(|step| (host + step) % 3 + if OLD.contains(&host) { 3 } else { 0 });
@@ -257,13 +270,18 @@ impl Sites {
             Endpoint::new(address, Channel::to(self.network.of_host(host), address.clone()).with_pings())
         };
         let source = Source::new(addresses.iter().map(endpoint).collect(), clock);
-        let source = Arc::new(source.with_user("root".to_owned(), PASSWORD.to_owned()));
-        let mut front = None;
-        if self.layout.has_fronts {
-            let listener = net.listen(&format!("{}:front", name(host))).await.expect("the address is free");
-            let front = front.insert(Front::new(Arc::clone(&source), net.clone(), addresses[0].clone()));
-            tokio::spawn(Arc::clone(front).run(listener, Arc::new(|stream, from| (stream, from)), 1_000));
-        }
+        let mut source = source.with_user("root".to_owned(), PASSWORD.to_owned());
+        let random = Mutex::new(Random::stream(seed, "the secret of a copy"));
+        let entropy = move |bytes: &mut [u8]| {
+            bytes.fill_with(|| random.lock().next_u64() as u8);
+            Ok(())
+        };
+        etcd::internal::set_entropy(&mut source, Arc::new(entropy));
+        let source = Arc::new(source);
+        let front = self
+            .layout
+            .has_fronts
+            .then(|| Front::new(Arc::clone(&source), net.clone(), addresses[0].clone()));
         Setup { source, front, compare_tls: None, net, disk, data_dir: DATA_DIR.into(), blocking }
     }
 

@@ -6,12 +6,13 @@ use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
 
-const DEFINITIONS: [&str; 12] = [
+const DEFINITIONS: [&str; 13] = [
     "rpc.proto",
     "lock.proto",
     "election.proto",
     "condition.proto",
     "follow.proto",
+    "fronts.proto",
     "health.proto",
     "health_reports.proto",
     "history.proto",

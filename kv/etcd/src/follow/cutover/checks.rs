@@ -1,0 +1,147 @@
+//! Looks for obstacles to a cutover, while clients still write.
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use raft::clock;
+use raft::core::NodeId;
+
+use super::machine::PAUSE_MAX;
+use super::obstacle::Obstacle;
+use crate::follow::{Follower, Message, Problem, Session};
+use crate::proto::raftkvpb::SwitchRequest;
+
+/// The other side must be able to catch up within this time before a cutover begins.
+const LAG_MAX: Duration = Duration::from_millis(500);
+/// etcd 3.4 does not tell when a password changes, so the users must have been copied within this time.
+const USERS_AGE_MAX: Duration = Duration::from_secs(30);
+
+impl Follower {
+    /// Returns the source's client URLs, each with the member whose front stands there.
+    pub(super) async fn check_cut(
+        &self,
+        session: &Session,
+        request: SwitchRequest,
+    ) -> Result<Vec<(NodeId, String)>, Obstacle> {
+        let members = session.members().await?;
+        let advertised: Vec<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+        let checks_addresses = !request.skip_address_check && !advertised.is_empty();
+        if self.setup.front.is_none() && !checks_addresses {
+            return Err(Obstacle::LeaderHasNoFront);
+        }
+        let members = self.expect_members_ready(false).await?;
+        let fronts = if checks_addresses {
+            self.expect_fronts(&advertised, &members).await?
+        } else {
+            advertised.into_iter().map(|url| (self.own_id(), url)).collect()
+        };
+        expect_no_alarm(session).await?;
+        self.expect_current_copy(session).await?;
+        // For a cut, `accept_loss` accepts the differences.
+        if !request.skip_address_check && !request.accept_loss {
+            self.ask_all(&members, Message::CompareSettings)
+                .await
+                .map_err(|(member, problem)| Obstacle::SettingsDiffer { member, problem })?;
+        }
+        Ok(fronts)
+    }
+
+    pub(super) async fn check_promotion(&self, session: &Session) -> Result<(), Obstacle> {
+        let report = session.report().await?.ok_or(Obstacle::SourceHasNoFence)?;
+        if !report.takes_writes && report.fenced_by != self.cluster() {
+            return Err(Obstacle::SourceTakesNoWrites(report.summary));
+        }
+        if report.phase == "mirroring" {
+            return Err(Obstacle::SourceHasWayBack);
+        }
+        self.expect_current_copy(session).await
+    }
+
+    pub(super) async fn check_return(&self, session: &Session) -> Result<(), Obstacle> {
+        self.expect_members_ready(false).await?;
+        expect_no_alarm(session).await?;
+        self.expect_equal(self.until_mirrored(self.view().revision)).await
+    }
+
+    /// Returns all members.
+    pub(super) async fn expect_members_ready(&self, renews_leases: bool) -> Result<Vec<NodeId>, Obstacle> {
+        let members = self.api.follow().members();
+        self.ask_all(&members, Message::Prepare { renews_leases })
+            .await
+            .map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;
+        Ok(members)
+    }
+
+    /// Fails with the first member that refuses or stays silent.
+    pub(super) async fn ask_all(
+        &self,
+        members: &[NodeId],
+        message: Message,
+    ) -> Result<(), (NodeId, Problem)> {
+        let ask = async |member: NodeId| {
+            let answer = clock::timeout(&*self.clock, 2 * PAUSE_MAX, self.ask(member, message)).await;
+            answer.unwrap_or_else(|_| Err("it does not answer".into())).map_err(|problem| (member, problem))
+        };
+        try_join_all(members.iter().copied().map(ask)).await.map(drop)
+    }
+
+    /// Checks that no client reaches the source but through the front of one of these members.
+    pub(super) async fn expect_fronts(
+        &self,
+        urls: &[String],
+        members: &[NodeId],
+    ) -> Result<Vec<(NodeId, String)>, Obstacle> {
+        let found = join_all(urls.iter().map(|url| self.front_at(url))).await;
+        let check = |(url, member): (&String, Option<NodeId>)| match member {
+            Some(member) if members.contains(&member) => Ok((member, url.clone())),
+            _ => Err(Obstacle::AddressWithoutFront(url.clone())),
+        };
+        urls.iter().zip(found).map(check).collect()
+    }
+
+    /// Checks that this cluster has the source's keys and users, and room for more. Also copies the leases, so that few are left.
+    async fn expect_current_copy(&self, session: &Session) -> Result<(), Obstacle> {
+        self.expect_equal(self.api.follow().until(|view| view.revision >= session.revision)).await?;
+        let users = session.users().await?;
+        let state = self.view().state;
+        let is_recent = self.notes().users_copied.is_some_and(|at| self.since(at) < USERS_AGE_MAX);
+        if state.users != Some(users.identity) || !(users.covers_passwords || is_recent) {
+            self.wants_snapshot.send_replace(true);
+            return Err(Obstacle::UsersOutdated);
+        }
+        let space = self.api.monitor().status().await;
+        if !crate::services::maintenance::known_alarms(&self.api, &space).is_empty() {
+            return Err(Obstacle::ShortOfSpace);
+        }
+        Ok(self.copy_leases(session, state.turn, false).await?)
+    }
+
+    /// Waits briefly until the other side has caught up, and requires equal hashes.
+    async fn expect_equal(&self, caught_up: impl Future) -> Result<(), Obstacle> {
+        let is_near = clock::timeout(&*self.clock, LAG_MAX, caught_up).await.is_ok();
+        let hashes = self.notes().hashes;
+        let has_snapshot = self.notes().activity.is_some();
+        match (hashes, self.what_holds_up()) {
+            (Some((revision, false, _)), _) => Err(Obstacle::HashesDiffer(revision)),
+            (Some(_), _) if is_near && !has_snapshot => Ok(()),
+            (_, Some(detail)) => Err(Obstacle::CatchingUp(detail)),
+            (None, None) if is_near => Err(Obstacle::HashesUnknown),
+            (_, None) => Err(Obstacle::CatchingUp("the other side is still catching up".to_owned())),
+        }
+    }
+
+    /// A job's problem, or else the long work that one is doing.
+    pub(super) fn what_holds_up(&self) -> Option<String> {
+        let notes = self.notes();
+        let problem = notes.problems.values().max_by_key(|failure| failure.is_lasting);
+        let activity = notes.activity.as_ref().map(|activity| format!("this cluster {activity}"));
+        problem.map(|failure| failure.text.clone()).or(activity)
+    }
+}
+
+async fn expect_no_alarm(session: &Session) -> Result<(), Obstacle> {
+    match session.alarms().await?.first() {
+        Some(alarm) => Err(Obstacle::Alarm(alarm.as_str_name())),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,102 @@
+//! Takes writes without the consent of the other side. That can lose writes, so the operator must accept a plan first.
+
+use futures_util::future::join_all;
+use kv::backup::REVISION_BUMP;
+use kv::follow::{Event, Step};
+use kv::server::{Api, FollowView};
+use raft::clock;
+use raft::core::NodeId;
+
+use super::machine::PAUSE_MAX;
+use super::obstacle::Obstacle;
+use super::response;
+use crate::follow::{Follower, Message, Problem};
+use crate::proto::raftkvpb::switch_response::Outcome;
+use crate::proto::raftkvpb::{SwitchRequest, SwitchResponse};
+
+/// Opens a cluster that neither follows nor takes writes.
+pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
+    let loss = match view.state.fence {
+        Some(fence) => format!(
+            "the standby {:x} has closed this cluster to writes at revision {}; all that it has written since is lost here",
+            fence.by, view.revision
+        ),
+        None => format!(
+            "this cluster follows no source, because {}; all that it had not copied is lost here",
+            view.state.failure
+        ),
+    };
+    force(api, request, vec![loss]).await
+}
+
+/// `plan` says what is lost.
+async fn force(api: &Api, request: SwitchRequest, mut plan: Vec<String>) -> SwitchResponse {
+    plan.push(format!(
+        "the revision jumps by {REVISION_BUMP}, so all watches end and clients read their keys again"
+    ));
+    plan.push("the other side is not closed to writes: stop it, or keep its clients away from it".to_owned());
+    if !request.accept_loss {
+        return response(Outcome::NeedsConsent, plan);
+    }
+    if request.dry_run {
+        return response(Outcome::Ready, plan);
+    }
+    match api.follow().submit(Step::InTurn(request.turn, Event::Force)).await {
+        Ok(true) => response(Outcome::Done, plan),
+        Ok(false) => response(Outcome::Refused, [Obstacle::TurnEnded]),
+        Err(why) => response(Outcome::Interrupted, [why]),
+    }
+}
+
+impl Follower {
+    /// Like [`reopen`], for a member with a source.
+    pub(super) async fn reopen(
+        &self,
+        request: SwitchRequest,
+        view: &FollowView,
+    ) -> Result<SwitchResponse, Obstacle> {
+        if let Ok(other) = self.setup.source.session(0).await {
+            let is_the_standby = view.state.fence.is_some_and(|fence| fence.by == other.cluster);
+            if is_the_standby && other.is_current {
+                return Err(Obstacle::StandbyAnswers);
+            }
+            // A front that starts must not pass clients to the source any more.
+            if self.setup.front.is_some() && request.accept_loss && !request.dry_run {
+                self.set_mark(&other, request.turn + 1).await?;
+            }
+        }
+        Ok(reopen(&self.api, request, view).await)
+    }
+
+    /// Promotes a standby whose source does not answer, for the reason `silence`.
+    pub(super) async fn promote_alone(
+        &self,
+        request: SwitchRequest,
+        silence: Problem,
+    ) -> Result<SwitchResponse, Obstacle> {
+        let reaches_source = async |member: NodeId| {
+            let asked = self.ask(member, Message::Prepare { renews_leases: false });
+            matches!(clock::timeout(&*self.clock, PAUSE_MAX, asked).await, Ok(Ok(_)))
+        };
+        if join_all(self.api.follow().members().into_iter().map(reaches_source)).await.contains(&true) {
+            return Err(Obstacle::OtherMemberReachesSource);
+        }
+        let FollowView { state, revision, .. } = self.view();
+        if !state.is_whole(revision) {
+            return Err(Obstacle::PartialCopy(silence));
+        }
+        let loss = match self.notes().contact {
+            Some((theirs, at)) => format!(
+                "it last answered {} s ago at revision {theirs}, so at least {} revisions are lost, and all that it wrote since",
+                self.since(at).as_secs(),
+                theirs.saturating_sub(revision)
+            ),
+            None => {
+                "it has not answered this leader, so all its later revisions are lost, however many they are"
+                    .to_owned()
+            }
+        };
+        let kept = format!("this cluster has the source's writes up to revision {revision}");
+        Ok(force(&self.api, request, vec![silence.to_string(), kept, loss]).await)
+    }
+}

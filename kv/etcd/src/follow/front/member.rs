@@ -1,0 +1,101 @@
+//! What a member does for its front, and with the fronts of the others.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv::follow::Phase;
+use kv::internal::Recipient;
+use kv::server::{Api, FollowView};
+use prost::Message as _;
+use raft::clock;
+use raft::core::NodeId;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::gate::{Applied, Clearance, News};
+use super::{PAUSE, PROBE};
+use crate::follow::{Follower, Message};
+use crate::proto::raftkvpb::FrontReport;
+
+/// How long another member, or its front, may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reports of the members that answer in time. This member's own needs no cluster.
+pub(crate) async fn front_reports(api: &Api) -> Vec<FrontReport> {
+    let own = NodeId(api.monitor().member_state().member);
+    let others = api.follow().members().into_iter().filter(|member| *member != own);
+    let ask = async |member| {
+        let answer = tokio::select! {
+            biased;
+            answer = kv::internal::ask_agent(api, member, Message::FrontReport.encode()) => answer.ok()?,
+            () = api.sleep(TIMEOUT) => return None,
+        };
+        if answer.is_empty() { None } else { FrontReport::decode(answer).ok() }
+    };
+    let recipients = others.map(Recipient::Member).chain([Recipient::Own]);
+    let mut reports: Vec<_> = join_all(recipients.map(ask)).await.into_iter().flatten().collect();
+    reports.sort_by_key(|report| report.member);
+    reports
+}
+
+impl Follower {
+    /// Tells the front each turn that this member applies.
+    pub(in crate::follow) async fn inform_front(&self) -> Infallible {
+        let Some(front) = &self.setup.front else { return std::future::pending().await };
+        let mut view = self.api.follow().until(|_| true).await;
+        loop {
+            let applied = self.applied(&view);
+            front.learn(News::Applied(applied));
+            let own_urls = view.state.fronts.iter().filter(|(member, _)| member.0 == applied.member);
+            front.remember_urls(own_urls.map(|(_, url)| url.clone()).collect());
+            let confirming = async {
+                while applied.phase == Phase::Following && front.gate().clearance != Clearance::ByCluster {
+                    if let Ok(confirmed) = self.api.follow().confirmed().await {
+                        front.learn(News::Confirmed(self.applied(&confirmed)));
+                    }
+                    self.sleep(PAUSE).await;
+                }
+                std::future::pending().await
+            };
+            let is_new = |next: &FollowView| {
+                next.state.turn != applied.turn || has_own_keys(next) != applied.has_own_keys
+            };
+            view = tokio::select! {
+                biased;
+                next = self.api.follow().until(is_new) => next,
+                never = confirming => never,
+            };
+        }
+    }
+
+    fn applied(&self, view: &FollowView) -> Applied {
+        Applied {
+            cluster: self.cluster(),
+            member: self.own_id().0,
+            turn: view.state.turn,
+            phase: view.state.phase,
+            has_own_keys: has_own_keys(view),
+        }
+    }
+
+    pub(in crate::follow) fn front_report(&self) -> Option<FrontReport> {
+        let report = self.setup.front.as_ref()?.report();
+        Some(FrontReport { member: self.own_id().0, ..report })
+    }
+
+    /// The member whose front stands at a URL, if it is one of this cluster.
+    pub(in crate::follow) async fn front_at(&self, url: &str) -> Option<NodeId> {
+        let asking = async {
+            let mut stream = self.setup.net.connect(raft::address::host_port(url)).await?;
+            stream.write_all(PROBE).await?;
+            let mut answer = String::new();
+            stream.take(64).read_to_string(&mut answer).await.map(|_| answer)
+        };
+        let answer = clock::timeout(&*self.clock, TIMEOUT, asking).await.ok()?.ok()?;
+        answer.strip_prefix(&format!("{} ", self.cluster()))?.parse().ok().map(NodeId)
+    }
+}
+
+fn has_own_keys(view: &FollowView) -> bool {
+    view.state.phase == Phase::Own && view.revision > 1
+}

@@ -1,0 +1,186 @@
+//! Keeps the copy's users equal to the source's. A watch shows no change of users, and only a snapshot has their passwords.
+//!
+//! A copy must not show a key to somebody whom the source would refuse. So it takes new keys only after it has seen that the source
+//! still has the same users. If the source begins to refuse strangers, the copy does too, before it has the new users.
+
+use kv::auth::Auth;
+use kv::follow::{Event, Phase};
+use kv::server::FollowView;
+use prost::Message;
+use sha2::{Digest, Sha256};
+use tonic::Code;
+
+use super::problem::Refusal;
+use super::source::probe;
+use super::{Follower, Problem, Session};
+use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::{self as pb};
+
+/// A bit in an identity. Release 0.3.0 copies the users without their revision, and does not set it. So its copy counts as outdated.
+const WITH_REVISION: u64 = 1 << 63;
+/// The bit of an identity that says that authentication is enabled.
+const ENABLED: u64 = 1;
+/// The identity of a copy's users that are known to be outdated. No source has it.
+const OUTDATED: u64 = WITH_REVISION | ENABLED;
+
+/// What the source says about its users and roles.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SourceUsers {
+    /// Changes when they do.
+    pub(super) identity: u64,
+    /// Whether it also changes with their passwords. In etcd 3.4 it does not.
+    pub(super) covers_passwords: bool,
+}
+
+impl SourceUsers {
+    pub(super) const fn is_enabled(self) -> bool {
+        self.identity & ENABLED != 0
+    }
+}
+
+impl Session {
+    pub(super) async fn users(&self) -> Result<SourceUsers, Problem> {
+        match self.counted_users().await? {
+            Some(identity) => Ok(SourceUsers { identity, covers_passwords: true }),
+            None => self.listed_users().await,
+        }
+    }
+
+    /// The identity from the source's own count of changes. etcd 3.4 does not tell it.
+    async fn counted_users(&self) -> Result<Option<u64>, Problem> {
+        match self.call(self.auth().auth_status(pb::AuthStatusRequest {})).await {
+            Ok(status) => Ok(Some(WITH_REVISION | status.auth_revision << 1 | u64::from(status.enabled))),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    /// Hashes all that the source shows of its users. That takes a call for each user and role.
+    async fn listed_users(&self) -> Result<SourceUsers, Problem> {
+        let users = self.call(self.auth().user_list(pb::AuthUserListRequest {})).await?.users;
+        let mut all = Sha256::new();
+        for name in &users {
+            let user = self.call(self.auth().user_get(pb::AuthUserGetRequest { name: name.clone() })).await?;
+            all.update(format!("{name:?} {:?}", user.roles));
+        }
+        for role in self.call(self.auth().role_list(pb::AuthRoleListRequest {})).await?.roles {
+            let request = pb::AuthRoleGetRequest { role: role.clone() };
+            let found = self.call(self.auth().role_get(request)).await?;
+            all.update(role);
+            all.update(pb::AuthRoleGetResponse { header: None, ..found }.encode_to_vec());
+        }
+        // Authentication needs the user `root`. With TLS, this member's certificate may stand for it, so a read shows nothing.
+        let may_be_root =
+            users.iter().any(|name| name == "root") && self.endpoint.name().starts_with("https");
+        let is_enabled = self.refuses_strangers().await? || (may_be_root && self.takes_logins().await?);
+        let hash = all.finalize().first_chunk().map_or(0, |start| u64::from_le_bytes(*start));
+        Ok(SourceUsers {
+            identity: hash & !ENABLED | u64::from(is_enabled),
+            covers_passwords: users.is_empty(),
+        })
+    }
+
+    async fn refuses_strangers(&self) -> Result<bool, Problem> {
+        Ok(self.read_without_token().await?.is_some())
+    }
+
+    /// Why the source refuses a read from this member without its token, if it does.
+    pub(super) async fn read_without_token(&self) -> Result<Option<Refusal>, Problem> {
+        let mut client = KvClient::new(self.endpoint.with_token(None));
+        match self.call(client.range(probe(0, true))).await {
+            Ok(_) => Ok(None),
+            Err(status) => match Refusal::of(&status) {
+                Some(refusal) if refusal.concerns_login() => Ok(Some(refusal)),
+                _ => Err(status.into()),
+            },
+        }
+    }
+
+    async fn takes_logins(&self) -> Result<bool, Problem> {
+        let mut client = AuthClient::new(self.endpoint.with_token(None));
+        let Err(status) = self.call(client.authenticate(pb::AuthenticateRequest::default())).await else {
+            return Ok(true);
+        };
+        match Refusal::of(&status) {
+            Some(Refusal::AuthenticationDisabled) => Ok(false),
+            Some(Refusal::WrongPassword) => Ok(true),
+            _ => Err(status.into()),
+        }
+    }
+}
+
+impl Follower {
+    /// Fails unless the source still has the users that were copied last. It makes one or two calls.
+    pub(super) async fn expect_same_users(&self, session: &Session) -> Result<(), Problem> {
+        let copied = self.view().state.users;
+        let is_same = match session.counted_users().await? {
+            Some(identity) => copied == Some(identity),
+            None => copied.is_some_and(|it| it & ENABLED != 0) || !session.refuses_strangers().await?,
+        };
+        if is_same || raft::mutant!("keys-before-users") { Ok(()) } else { Err(Problem::UsersChanged) }
+    }
+
+    /// Asks for a snapshot if the source has other users than the copy.
+    pub(super) async fn poll_users(&self, session: &Session) -> Result<(), Problem> {
+        let users = session.users().await?;
+        if users.is_enabled() {
+            self.refuse_strangers().await?;
+        }
+        if Some(users.identity) != self.view().state.users {
+            self.wants_snapshot.send_replace(true);
+        }
+        Ok(())
+    }
+
+    /// Enables authentication with the users that the copy has. A snapshot takes long, and without a login there is none at all.
+    pub(super) async fn refuse_strangers(&self) -> Result<(), Problem> {
+        let _copying = self.copying_users.lock().await;
+        let state = self.view().state;
+        let is_open = state.users.is_some_and(|identity| identity & ENABLED == 0);
+        if !is_open || state.phase != Phase::Following || raft::mutant!("copy-stays-open") {
+            return Ok(());
+        }
+        let own = self.api.access().auth_of_member().await.map_err(|error| error.to_string())?;
+        // An identity from release 0.3.0 does not tell that.
+        if own.is_enabled() {
+            return Ok(());
+        }
+        let mut secret = vec![0; 32];
+        (self.setup.source.entropy)(&mut secret).map_err(|error| error.to_string())?;
+        tracing::warn!(
+            "the source has enabled authentication, so this cluster refuses clients without a user"
+        );
+        let closed = kv::internal::with_authentication(&own, secret.into());
+        self.decide(state.turn, Event::Users(Box::new(closed), OUTDATED)).await
+    }
+
+    /// Replaces this cluster's users by the source's, unless it has them already. Each replacement raises their revision, which would
+    /// end tokens that the source still accepts.
+    pub(super) async fn copy_users(
+        &self,
+        view: &FollowView,
+        source: &Auth,
+        identity: u64,
+    ) -> Result<(), Problem> {
+        let _copying = self.copying_users.lock().await;
+        let has_them = view.state.phase == Phase::Following
+            && self.view().state.users == Some(identity)
+            && self.api.access().auth_of_member().await.is_ok_and(|own| is_copy(&own, source));
+        if !has_them {
+            self.decide(view.state.turn, Event::Users(Box::new(source.clone()), identity)).await?;
+        }
+        self.notes().users_copied = Some(self.clock.now());
+        Ok(())
+    }
+}
+
+/// Whether `own` has the source's users, passwords and roles, and accepts no token that the source has ended.
+fn is_copy(own: &Auth, source: &Auth) -> bool {
+    let [own_users, source_users] = [own, source]
+        .map(|auth| auth.users().iter().map(|(name, user)| (name, user.password(), user.roles())));
+    own.is_enabled() == source.is_enabled()
+        && own.reported_revision() >= source.reported_revision()
+        && own.roles() == source.roles()
+        && own_users.eq(source_users)
+}
