@@ -178,7 +178,9 @@ pub enum PrepareError {
         address: String,
     },
     /// It is about to begin a cluster without a listed node, which rejects its handshake.
-    #[error("{0}; correct this member's TLS settings for peers, or stop that node first")]
+    #[error(
+        "{0}; correct this member's TLS settings for peers, or stop that node first. If that address is no member's any more, take it off the list, and out of `restore/former-peers` in the data directory"
+    )]
     Unidentified(Objection),
     /// Its list was half-written, and it would bootstrap a cluster of itself alone.
     #[error(
@@ -188,8 +190,9 @@ pub enum PrepareError {
     PartialList,
     /// It would be one of two clusters at the listed addresses.
     #[error(
-        "the restore has named this member as the only one, but at the listed addresses a cluster works, another member begins one, or a node rejects its TLS settings; \
-         or a cluster calls that the list lacks. Stop those, take them off the list, or restore with all members in --initial-cluster"
+        "this member would begin a cluster of its own, because its restore or its list names only it. But a cluster works or calls, \
+         another member begins one, or a node rejects its TLS settings. To be a member with the others, complete the list, and restore \
+         all of them with all members in --initial-cluster. To begin alone, stop the others, and start without --force-new-cluster"
     )]
     NotAlone,
     /// It would bootstrap an empty cluster beside the files of an earlier one.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::decide::{
-    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, ExpectedOwner, LoneOrder, LoneStart, Objection,
-    Stage, StartOptions,
+    self, Bootstrap, BootstrapIntent, DeadEnd, DiskState, ExpectedOwner, LeftOut, LoneList, LoneOrder,
+    LoneStart, Objection, Stage, StartOptions,
 };
 use super::error::PrepareError;
 use super::intent::{Intent, Members, SelfHealing};
@@ -167,7 +167,8 @@ async fn check_founders(
 ) -> Result<LoneVerdict, PrepareError> {
     let disk = found.state;
     let is_forced = found.is_forced_to_bootstrap(intent.recover);
-    if intent.recover.is_some() && found.is_bootstrap_given_up() {
+    let is_given_up = intent.recover.is_some() && found.is_bootstrap_given_up();
+    if is_given_up {
         tracing::warn!(
             "--force-new-cluster is ignored, because it was refused {} times. To try again, start once without it",
             decide::REFUSALS_MAX
@@ -175,12 +176,16 @@ async fn check_founders(
     }
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
+    refuse_beside_old_cluster(intent, disk, recoverer).await?;
     let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
+    let list = LoneList {
+        is_file: intent.list_file.is_some() || (lists_only_itself && intent.left_out.is_current),
+        has_left_out: !intent.left_out.addresses.is_empty(),
+    };
     let verdict = match order {
-        // Without the flag, a member waits for its file to settle anyway.
+        Some(order) if is_given_up && list.stays_refused(order, disk) => LoneVerdict::Refused,
         Some(_) => {
-            judge_lone_order(disk, is_forced && intent.list_file.is_some(), options, environment, recoverer)
-                .await?
+            judge_lone_order(disk, list.counts_calls(is_forced), options, environment, recoverer).await?
         }
         None => LoneVerdict::NotOrdered,
     };
@@ -198,6 +203,24 @@ async fn check_founders(
         );
     }
     Ok(verdict)
+}
+
+/// The old cluster may have returned since an earlier start of this founder.
+async fn refuse_beside_old_cluster(
+    intent: &Intent,
+    disk: DiskState,
+    recoverer: &Recoverer,
+) -> Result<(), PrepareError> {
+    let addresses = intent.left_out.to_probe_again(disk);
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    let left_out = recoverer.probe(addresses).await.peers();
+    let founders = recoverer.probe(&intent.others).await.peers();
+    match left_out.into_iter().find(|peer| LeftOut::is_in_old_cluster(peer, &founders)) {
+        Some(peer) => Err(PrepareError::ClusterExists { address: peer.address }),
+        None => Ok(()),
+    }
 }
 
 /// Ends the start if the members that a restore has left out may still have the old cluster. `left_out` has their answers.

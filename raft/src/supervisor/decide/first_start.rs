@@ -177,6 +177,30 @@ pub(crate) const fn lone_order(
     }
 }
 
+/// The list of a member that has a [`LoneOrder`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoneList {
+    /// Whether it comes from a file. That may be half-written, or have old addresses.
+    pub(crate) is_file: bool,
+    /// Whether it has members that the restore has not named.
+    pub(crate) has_left_out: bool,
+}
+
+impl LoneList {
+    /// Whether a call from a cluster refuses the order. That cluster may be at addresses that the file lacks. Without the flag,
+    /// a file of one name waits for calls at a later stage.
+    pub(crate) const fn counts_calls(self, is_forced: bool) -> bool {
+        self.is_file && (is_forced || self.has_left_out)
+    }
+
+    /// Whether a member whose flag was given up is refused without a probe. Its list names nobody to probe, so a supervisor would
+    /// repeat its start until the cluster that has called happens to be silent.
+    pub(crate) const fn stays_refused(self, order: LoneOrder, disk: DiskState) -> bool {
+        let is_undecided = matches!(disk.stage, Stage::Blank | Stage::Announced);
+        matches!(order, LoneOrder::OnlyFounder) && !self.has_left_out && is_undecided
+    }
+}
+
 /// What becomes of the order to be the only member of a new cluster, apart from a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoneStart {
@@ -273,7 +297,10 @@ pub(crate) fn manual_start(
         Stage::Admitted { .. } | Stage::HasRun => ManualStart::AsConfigured,
         _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
         Stage::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
-        Stage::Blank if has_lone_file && !mutant!("manual-believes-list") => {
+        // An earlier start may have waited with the whole list.
+        Stage::Blank | Stage::Announced
+            if has_lone_file && !has_others && !mutant!("manual-believes-list") =>
+        {
             ManualStart::BootstrapAfterSilence
         }
         Stage::Blank | Stage::Announced => ManualStart::AsConfigured,
@@ -283,6 +310,27 @@ pub(crate) fn manual_start(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lone_start_with_a_list_file_listens_for_calls_or_stays_refused() {
+        let short = LoneList { is_file: true, has_left_out: false };
+        let stale = LoneList { has_left_out: true, ..short };
+        assert!(short.counts_calls(true) && stale.counts_calls(true) && stale.counts_calls(false));
+        assert!(!LoneList { is_file: false, ..stale }.counts_calls(true), "etcd's flag is often outdated");
+        for disk in all_disks() {
+            let has_begun = matches!(disk.stage, Stage::Admitted { .. } | Stage::HasRun);
+            assert_eq!(short.stays_refused(LoneOrder::OnlyFounder, disk), !has_begun);
+            assert!(!stale.stays_refused(LoneOrder::OnlyFounder, disk), "it probes the others");
+        }
+    }
+
+    #[test]
+    fn a_file_of_one_name_must_settle_until_the_member_is_in_a_cluster() {
+        for disk in all_disks() {
+            let waits = manual_start(disk, false, false, true) == ManualStart::BootstrapAfterSilence;
+            assert_eq!(waits, matches!(disk.stage, Stage::Blank | Stage::Announced), "{disk:?}");
+        }
+    }
 
     fn all_disks() -> Vec<DiskState> {
         use Stage::*;

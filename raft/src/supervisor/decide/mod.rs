@@ -69,7 +69,7 @@ pub use first_start::{
     BackupOrigin, BootstrapIntent, DeadEnd, has_begun_alone, is_restore_outdated, may_start_without_list,
 };
 pub(crate) use first_start::{
-    DiskState, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
+    DiskState, LoneList, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
     is_told_to_be_alone, lone_order, lone_start, manual_start, probes_before_manual_start, without_restorer,
     would_hide_quarantine,
 };

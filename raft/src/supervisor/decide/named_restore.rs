@@ -79,6 +79,17 @@ impl LeftOut {
         if disk.stage == Stage::Blank && !mutant!("left-out-unprobed") { &self.addresses } else { &[] }
     }
 
+    /// Whom a founder probes that has announced itself at an earlier start, but has no cluster yet.
+    pub(crate) fn to_probe_again(&self, disk: DiskState) -> &[String] {
+        if disk.stage == Stage::Announced { &self.addresses } else { &[] }
+    }
+
+    /// The other founders may have formed the restored cluster meanwhile, and a left-out member may have joined it. A cluster that
+    /// works without any of them is the old one.
+    pub(crate) fn is_in_old_cluster(peer: &ProbedPeer, founders: &[ProbedPeer]) -> bool {
+        peer.has_leader && founders.iter().all(|founder| founder.cluster != peer.cluster)
+    }
+
     /// A restored cluster does not begin beside one that works. A member without a leader may yet regain its majority, but counts only
     /// if the list is current: etcd's runbooks restore while such members still run. A forced start that has passed its own
     /// pre-flight check goes on.
@@ -97,6 +108,14 @@ impl LeftOut {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_founder_that_has_waited_tells_the_old_cluster_from_its_own() {
+        let empty = ProbedPeer::new(String::new(), super::super::NO_ID, None);
+        let led = ProbedPeer { cluster: Some(7), has_leader: true, ..empty.clone() };
+        assert!(LeftOut::is_in_old_cluster(&led, std::slice::from_ref(&empty)));
+        assert!(!LeftOut::is_in_old_cluster(&led, &[empty, led.clone()]));
+    }
 
     #[test]
     fn a_left_out_member_without_a_leader_forbids_a_restore_by_a_current_list_or_after_a_refusal() {
