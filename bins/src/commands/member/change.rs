@@ -93,7 +93,7 @@ impl Changing {
         }
         if health.may_lose_values(&prediction.dry_run) {
             eprintln!(
-                "raftkv: the voters that stay have damaged values, and the one that goes may have the only copies; \
+                "raftkv: no voter that stays is known to have intact values, and the one that goes may have the only copies; \
                  if it can still start, start it first, and keep its directory in any case"
             );
         }

@@ -45,7 +45,7 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
         return Ok(None);
     }
     let promoted = &without_answers.after.voters & &configuration.learners;
-    let added = without_answers.after.voters.into_iter().filter(|id| !configuration.contains(*id));
+    let added = without_answers.after.voters.iter().copied().filter(|id| !configuration.contains(*id));
     let added: Vec<NodeId> = added.collect();
     match mark.await.map(drop).as_ref().map_err(ClientError::reason) {
         // Full disks take no command, but their members must be replaceable. Then heartbeats decide.
@@ -89,7 +89,10 @@ pub async fn danger<T, Observed: Future<Output = Result<(NodeReport, Option<Repo
             Writes::All
         };
         let danger = health.danger(configuration, changes, &confirmed, required);
-        if danger.is_none() || is_last_poll {
+        // A new leader has not heard from a distant voter yet, and that one may have the only intact values.
+        let awaits_voter =
+            health.may_lose_values(&without_answers) && !raft::mutant!("remove-before-first-answer");
+        if (danger.is_none() && !awaits_voter) || is_last_poll {
             return Ok(danger);
         }
         confirmed_before = confirmed;

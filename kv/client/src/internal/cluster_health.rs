@@ -190,7 +190,7 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether a change takes away a voter that does not answer, while all that stay have damaged values. It may have the only copies.
+    /// Whether a change takes away a voter that does not answer, while none that stays is known to have intact values. It may have the only copies.
     ///
     /// That is no reason to refuse: the voter may be gone for good.
     #[must_use]
@@ -199,7 +199,7 @@ impl ClusterHealth {
         let mut leaving = dry_run.before.voters.difference(after);
         let mut staying = after.iter().filter_map(|id| self.members.get(id));
         leaving.any(|id| !self.members.contains_key(id))
-            && staying.all(|health| health.has(Obstacle::ValuesDamaged))
+            && staying.all(|health| health.has(Obstacle::ValuesDamaged) || health.has(Obstacle::Unknown))
     }
 
     /// Whether a change takes away the last voter that has a current state, intact values, or both. The others may be
@@ -440,6 +440,23 @@ mod tests {
         };
         assert!(may_lose(&[1, 2]));
         assert!(!may_lose(&[1]));
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_waits_for_the_first_answer_of_the_last_intact_voter() {
+        let polls = std::cell::Cell::new(0);
+        let observe = || {
+            let mut leader = leader();
+            leader.peers[1].answers = polls.replace(polls.get() + 1) > 0;
+            let reports = with_obstacle(Obstacle::ValuesDamaged, &[1, 2]).members;
+            std::future::ready(Ok((leader, Some(reports))))
+        };
+        let configuration = Configuration::of_voters([1, 2, 3].map(NodeId));
+        let changes = [Change::Remove(NodeId(3))];
+        let mark = std::future::ready(Ok(()));
+        let clock = raft::clock::RealClock;
+        let danger = super::super::change_check::danger(&configuration, &changes, &clock, mark, observe);
+        assert!(danger.await.unwrap().is_some());
     }
 
     #[test]
