@@ -16,12 +16,14 @@ use crate::clock::timeout;
 use crate::core::{Index, NodeId};
 use crate::state_machine::StateMachine;
 
-/// How long a voter may take to answer.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a voter may take to answer. With the default tick that is 3 s, and a round trip may take two. The next question comes later.
+const TIMEOUT_TICKS: u32 = 300;
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 impl<R: Send + 'static> RaftHandle<R> {
     /// Asks the other members for their states whenever the event loop wants that, and passes on the intact ones.
-    pub(super) async fn collect_intact_states(&self) -> Infallible {
+    pub(super) async fn collect_intact_states(&self, tick: Duration) -> Infallible {
+        let patience = tick.saturating_mul(TIMEOUT_TICKS).max(TIMEOUT_MIN);
         loop {
             let inquiry = self.context.intact_states.next_inquiry().await;
             let mut others = self.membership.borrow().configuration.members();
@@ -32,14 +34,14 @@ impl<R: Send + 'static> RaftHandle<R> {
                 join_all(
                     others
                         .into_iter()
-                        .map(|id| timeout(&*self.context.clock, TIMEOUT, self.survey(id, &request))),
+                        .map(|id| timeout(&*self.context.clock, patience, self.survey(id, &request))),
                 )
                 .await;
                 continue;
             }
             let ask = async |id| {
                 let answer =
-                    timeout(&*self.context.clock, TIMEOUT, self.survey(id, QUESTION)).await.ok()??;
+                    timeout(&*self.context.clock, patience, self.survey(id, QUESTION)).await.ok()??;
                 Some((id, intact_states::decode(&answer)?))
             };
             let states = join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect();

@@ -327,7 +327,7 @@ fn spawn<S: StateMachine>(
             tokio::select! {
                 biased;
                 never = handle.spread_priorities(interval) => never,
-                never = handle.collect_intact_states() => never,
+                never = handle.collect_intact_states(tick) => never,
                 never = handle.verify_for_others(tick) => never,
             }
         });

@@ -374,9 +374,15 @@ impl<S: StateMachine> Storage<S> {
 
     /// This member stays short of space, and a discard would not help.
     fn advise_on_space(&self) {
-        let advice = if self.is_snapshot_refused() {
-            "make room for the snapshot that it has had to refuse"
-        } else if self.space.fits(self.space.cleanup_bytes()) {
+        const KEEPS_DATA: &str =
+            "It keeps its data, because no majority of the voters offers a smaller state";
+        if self.is_snapshot_refused() {
+            return tracing::warn!(
+                "this member lacks disk space: make room for the snapshot that it has had to refuse; the line about that says how \
+                 much it needs. {KEEPS_DATA}"
+            );
+        }
+        let advice = if self.space.fits(self.space.cleanup_bytes()) {
             "delete keys and compact, or enlarge its disk"
         } else {
             "enlarge its disk, or remove the files of other programs. Deleting keys first takes space, and its cleanup reserve is \
@@ -384,7 +390,7 @@ impl<S: StateMachine> Storage<S> {
         };
         tracing::warn!(
             missing_bytes = self.missing_bytes(),
-            "this member lacks disk space: {advice}. It keeps its data, because no majority of the voters offers a smaller state"
+            "this member lacks disk space: {advice}. {KEEPS_DATA}"
         );
     }
 
