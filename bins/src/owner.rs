@@ -121,7 +121,9 @@ pub(crate) fn create_lock_for_owner(dir: &Path) {
 
 /// A forced start that is refused leaves its marker. If root has tried that, the member must still be able to start.
 pub(crate) fn give_marker_to_owner(dir: &Path) {
-    let Ok(owner) = dir.join(datadir::IDENTITY).metadata() else { return };
+    // A restored member has no identity yet.
+    let owner = dir.join(datadir::IDENTITY).metadata().or_else(|_| dir.join(datadir::RESTORE).metadata());
+    let Ok(owner) = owner else { return };
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let Ok(marker) = open(dir.join(datadir::FORCED), flags, Mode::empty()).map(File::from) else { return };
     // The owner must not get another file of root through a second name.

@@ -121,8 +121,11 @@ fn room_elsewhere(data_dir: &Path, store_bytes: u64, warn: fn(&str)) -> Option<T
 }
 
 pub(crate) fn failed(error: RecoveryError) -> Failure {
-    let advice =
-        if error.is_lack_of_space() { "; make space, or give a --temp-dir on another disk" } else { "" };
+    let advice = if error.is_lack_of_space() {
+        "; make space there. A --temp-dir on another disk takes the rebuilt store, but not large values: those need up to the size of `logs`"
+    } else {
+        ""
+    };
     Failure::NotDone(format!("{error}{advice}"))
 }
 
