@@ -88,14 +88,17 @@ impl EtcdSettings {
         Self::resolve(launch, origin)
     }
 
-    /// Those of the etcd on this machine that listens for clients at this port, if its process can be read.
-    pub(crate) fn of_listener(port: &str) -> Option<Self> {
+    /// Those of the etcd on this machine that listens for clients at this address, if its process can be read.
+    pub(crate) fn of_listener(address: &str) -> Option<Self> {
         let read = |pid| Self::resolve(process::read(pid).ok()?, Origin::Process(pid)).ok();
-        let listens = |settings: &Self| {
-            settings.listen_client_urls().iter().any(|url| url.ends_with(&format!(":{port}")))
-        };
-        let mut found: Vec<Self> =
-            process::all_etcds().into_iter().filter_map(read).filter(listens).collect();
+        let listens_at = |settings: &Self, end: &str| settings.listen_client_urls().iter().any(|url| url.ends_with(end));
+        let port = &address[address.rfind(':')?..];
+        let mut found: Vec<Self> = process::all_etcds().into_iter().filter_map(read).collect();
+        found.retain(|settings| listens_at(settings, port));
+        // Its host may be written in another way, so that counts only among several.
+        if found.len() > 1 {
+            found.retain(|settings| listens_at(settings, &format!("//{address}")));
+        }
         found.pop().filter(|_| found.is_empty())
     }
 

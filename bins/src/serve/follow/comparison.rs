@@ -140,9 +140,8 @@ impl Comparison {
 
     /// The settings that decide who gets in, and that no request of this member can show.
     fn compare_settings(&self) -> Result<(), Difference> {
-        let port = self.target.rsplit(':').next().unwrap_or_default();
         let theirs =
-            EtcdSettings::of_listener(port).and_then(|settings| as_served(&settings.carried_over()).ok());
+            EtcdSettings::of_listener(&self.target).and_then(|settings| as_served(&settings.carried_over()).ok());
         etcd::internal::note_settings_read(&self.front, theirs.is_some());
         let Some((args, config)) = theirs else { return Ok(()) };
         let jwt = args.etcd.jwt_options().cloned().unwrap_or_default();
