@@ -202,7 +202,9 @@ fn with_advice(error: RecoveryError) -> io::Error {
     if !error.is_lack_of_space() {
         return io::Error::other(error);
     }
-    let message = format!("{error}; make space, or run `raftkv recover` with a --temp-dir on another disk");
+    let message = format!(
+        "{error}; make space. `raftkv recover` with a --temp-dir on another disk needs less, but not for large values"
+    );
     io::Error::new(io::ErrorKind::StorageFull, message)
 }
 

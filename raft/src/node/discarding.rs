@@ -16,8 +16,9 @@ use crate::clock::timeout;
 use crate::core::{Index, NodeId};
 use crate::state_machine::StateMachine;
 
-/// How long a voter may take to answer. With the default tick that is 3 s, and a round trip may take two. The next question comes later.
-const TIMEOUT_TICKS: u32 = 300;
+/// How long a voter may take to answer: 2.4 s with the default tick, enough for a round trip of 2 s. If a member hangs, a question and a
+/// verification each wait that long, and both must end before the next question, which comes after 500 ticks.
+const TIMEOUT_TICKS: u32 = 240;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 impl<R: Send + 'static> RaftHandle<R> {

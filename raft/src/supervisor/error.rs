@@ -179,7 +179,7 @@ pub enum PrepareError {
     },
     /// It is about to begin a cluster without a listed node, which rejects its handshake.
     #[error(
-        "{0}; correct this member's TLS settings for peers, or stop that node first. If that address is no member's any more, take it off the list, and out of `restore/former-peers` in the data directory"
+        "{0}; correct this member's TLS settings for peers, or stop that node first. If that address is no member's any more, take it off the list, and after a recovery also out of `restore/former-peers` in the data directory"
     )]
     Unidentified(Objection),
     /// Its list was half-written, and it would bootstrap a cluster of itself alone.
@@ -190,11 +190,17 @@ pub enum PrepareError {
     PartialList,
     /// It would be one of two clusters at the listed addresses.
     #[error(
-        "this member would begin a cluster of its own, because its restore or its list names only it. But a cluster works or calls, \
-         another member begins one, or a node rejects its TLS settings. To be a member with the others, complete the list, and restore \
-         all of them with all members in --initial-cluster. To begin alone, stop the others, and start without --force-new-cluster"
+        "this member would begin a cluster of its own, because its restore or its list names only it. But at the listed addresses a \
+         cluster works, or one calls, another member begins one, or a node rejects its TLS settings. To join a cluster that works, use \
+         an empty data directory, and add this member there. To restore the backup, stop all other members first"
     )]
     NotAlone,
+    /// Its order to begin alone was refused too often, and the cluster that has refused it may only be silent.
+    #[error(
+        "this member has found another cluster at its last starts with --force-new-cluster, so it no longer tries to begin its own. \
+         If all other members are stopped, start it without that option"
+    )]
+    GivenUp,
     /// It would bootstrap an empty cluster beside the files of an earlier one.
     #[error(
         "{} has a folder removed-*, which may be the only copy of a cluster's data, so this node forms no empty cluster. Let it join \

@@ -11,7 +11,6 @@ use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::{Inspection, Recoverer};
 use super::{Supervisor, manual_join, quarantine};
-use crate::formation::ProbeRound;
 use crate::identity;
 use crate::node::{Environment, NodeOptions, StartError};
 
@@ -176,14 +175,14 @@ async fn check_founders(
     }
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
-    refuse_beside_old_cluster(intent, disk, recoverer).await?;
-    let left_out = recoverer.probe(intent.left_out.to_probe(disk)).await;
+    let left_out = probe_left_out(intent, disk, recoverer).await;
     let list = LoneList {
+        // A restore that names one member of a longer file has dropped that file from the intent.
         is_file: intent.list_file.is_some() || (lists_only_itself && intent.left_out.is_current),
         has_left_out: !intent.left_out.addresses.is_empty(),
     };
     let verdict = match order {
-        Some(order) if is_given_up && list.stays_refused(order, disk) => LoneVerdict::Refused,
+        Some(order) if is_given_up && list.stays_refused(order) => return Err(PrepareError::GivenUp),
         Some(_) => {
             judge_lone_order(disk, list.counts_calls(is_forced), options, environment, recoverer).await?
         }
@@ -205,28 +204,34 @@ async fn check_founders(
     Ok(verdict)
 }
 
-/// The old cluster may have returned since an earlier start of this founder.
-async fn refuse_beside_old_cluster(
-    intent: &Intent,
-    disk: DiskState,
-    recoverer: &Recoverer,
-) -> Result<(), PrepareError> {
-    let addresses = intent.left_out.to_probe_again(disk);
-    if addresses.is_empty() {
-        return Ok(());
+/// The answers of the members that a restore has left out, without those that have joined the restored cluster.
+async fn probe_left_out(intent: &Intent, disk: DiskState, recoverer: &Recoverer) -> LeftOutAnswers {
+    let left_out = intent.left_out.to_probe(disk);
+    let round = recoverer.probe(left_out).await;
+    let mut peers = round.peers();
+    if disk.stage == Stage::Announced && !peers.is_empty() {
+        let mut founders = intent.others.clone();
+        founders.retain(|address| !left_out.contains(address));
+        let founders = recoverer.probe(&founders).await.peers();
+        peers.retain(|peer| !LeftOut::has_joined_founders(peer, &founders));
     }
-    let left_out = recoverer.probe(addresses).await.peers();
-    let founders = recoverer.probe(&intent.others).await.peers();
-    match left_out.into_iter().find(|peer| LeftOut::is_in_old_cluster(peer, &founders)) {
-        Some(peer) => Err(PrepareError::ClusterExists { address: peer.address }),
-        None => Ok(()),
+    let rejection = round.rejections.into_iter().next();
+    LeftOutAnswers {
+        peers,
+        rejection: rejection.map(|(address, error)| Objection::Unidentified { address, error }),
     }
 }
 
-/// Ends the start if the members that a restore has left out may still have the old cluster. `left_out` has their answers.
+struct LeftOutAnswers {
+    peers: Vec<decide::ProbedPeer>,
+    /// A node that rejects the handshake, so that it cannot be asked.
+    rejection: Option<Objection>,
+}
+
+/// Ends the start if the members that a restore has left out may still have the old cluster.
 async fn refuse_beside_left_out(
     intent: &Intent,
-    left_out: ProbeRound,
+    left_out: LeftOutAnswers,
     is_forced_alone: bool,
     found: &mut Inspection,
     recoverer: &Recoverer,
@@ -234,17 +239,15 @@ async fn refuse_beside_left_out(
     let forbids = |peer: &decide::ProbedPeer| {
         intent.left_out.forbids_bootstrap(peer, is_forced_alone, found.was_refused())
     };
-    if let Some(peer) = left_out.peers().into_iter().find(forbids) {
+    if let Some(peer) = left_out.peers.into_iter().find(forbids) {
         recoverer.record_refusal(found, intent.recover).await?;
         return Err(PrepareError::ClusterExists { address: peer.address });
     }
-    match left_out.rejections.into_iter().next() {
-        Some((address, error)) => {
-            recoverer.record_refusal(found, intent.recover).await?;
-            Err(PrepareError::Unidentified(Objection::Unidentified { address, error }))
-        }
-        None => Ok(()),
+    if let Some(objection) = left_out.rejection {
+        recoverer.record_refusal(found, intent.recover).await?;
+        return Err(PrepareError::Unidentified(objection));
     }
+    Ok(())
 }
 
 async fn judge_lone_order(

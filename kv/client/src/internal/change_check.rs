@@ -9,6 +9,8 @@
 //!
 //! A learner that has received the log does not know yet how much space that leaves. So if the new majority needs it, it counts only
 //! once it has reported that it has measured its disk. A caller without the members' reports cannot see that.
+//!
+//! If a silent voter leaves and may have the only intact state, the check waits for its answer as long as it can.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

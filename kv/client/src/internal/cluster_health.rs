@@ -190,7 +190,7 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether a change takes away a voter that does not answer, while none that stays is known to have intact values. It may have the only copies.
+    /// Whether a change takes away a voter that does not answer, while none that stays is known to have a current state with intact values. It may have the only copies.
     ///
     /// That is no reason to refuse: the voter may be gone for good.
     #[must_use]
@@ -198,8 +198,10 @@ impl ClusterHealth {
         let after = &dry_run.after.voters;
         let mut leaving = dry_run.before.voters.difference(after);
         let mut staying = after.iter().filter_map(|id| self.members.get(id));
+        let obstacles =
+            [Obstacle::Starting, Obstacle::StateBehind, Obstacle::ValuesDamaged, Obstacle::Unknown];
         leaving.any(|id| !self.members.contains_key(id))
-            && staying.all(|health| health.has(Obstacle::ValuesDamaged) || health.has(Obstacle::Unknown))
+            && staying.all(|health| obstacles.iter().any(|obstacle| health.has(*obstacle)))
     }
 
     /// Whether a change takes away the last voter that has a current state, intact values, or both. The others may be

@@ -188,16 +188,15 @@ pub(crate) struct LoneList {
 
 impl LoneList {
     /// Whether a call from a cluster refuses the order. That cluster may be at addresses that the file lacks. Without the flag,
-    /// a file of one name waits for calls at a later stage.
+    /// a file of one name has its own wait for calls, in `manual_join`.
     pub(crate) const fn counts_calls(self, is_forced: bool) -> bool {
         self.is_file && (is_forced || self.has_left_out)
     }
 
-    /// Whether a member whose flag was given up is refused without a probe. Its list names nobody to probe, so a supervisor would
-    /// repeat its start until the cluster that has called happens to be silent.
-    pub(crate) const fn stays_refused(self, order: LoneOrder, disk: DiskState) -> bool {
-        let is_undecided = matches!(disk.stage, Stage::Blank | Stage::Announced);
-        matches!(order, LoneOrder::OnlyFounder) && !self.has_left_out && is_undecided
+    /// Whether a member whose flag was given up is refused without a probe. Its file may not name the cluster that has refused it, so a
+    /// supervisor would repeat its start until that cluster happens to be silent.
+    pub(crate) const fn stays_refused(self, order: LoneOrder) -> bool {
+        self.is_file && matches!(order, LoneOrder::OnlyFounder)
     }
 }
 
@@ -317,11 +316,8 @@ mod tests {
         let stale = LoneList { has_left_out: true, ..short };
         assert!(short.counts_calls(true) && stale.counts_calls(true) && stale.counts_calls(false));
         assert!(!LoneList { is_file: false, ..stale }.counts_calls(true), "etcd's flag is often outdated");
-        for disk in all_disks() {
-            let has_begun = matches!(disk.stage, Stage::Admitted { .. } | Stage::HasRun);
-            assert_eq!(short.stays_refused(LoneOrder::OnlyFounder, disk), !has_begun);
-            assert!(!stale.stays_refused(LoneOrder::OnlyFounder, disk), "it probes the others");
-        }
+        assert!(short.stays_refused(LoneOrder::OnlyFounder) && stale.stays_refused(LoneOrder::OnlyFounder));
+        assert!(!LoneList { is_file: false, ..stale }.stays_refused(LoneOrder::OnlyFounder));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What follows if a restore has named the founders of its cluster, as `etcdutl snapshot restore` does.
 
-use super::first_start::{DiskState, Stage};
+use super::first_start::DiskState;
 use super::view::{List, ProbedPeer};
 use crate::address::overlap;
 use crate::mutant;
@@ -74,20 +74,14 @@ pub struct LeftOut {
 }
 
 impl LeftOut {
-    /// Whom a start probes. Once it has announced itself, those that answer may have joined its own cluster.
+    /// Whom a start probes. The old cluster may return at any time until this founder has its own.
     pub(crate) fn to_probe(&self, disk: DiskState) -> &[String] {
-        if disk.stage == Stage::Blank && !mutant!("left-out-unprobed") { &self.addresses } else { &[] }
+        if disk.is_member() || mutant!("left-out-unprobed") { &[] } else { &self.addresses }
     }
 
-    /// Whom a founder probes that has announced itself at an earlier start, but has no cluster yet.
-    pub(crate) fn to_probe_again(&self, disk: DiskState) -> &[String] {
-        if disk.stage == Stage::Announced { &self.addresses } else { &[] }
-    }
-
-    /// The other founders may have formed the restored cluster meanwhile, and a left-out member may have joined it. A cluster that
-    /// works without any of them is the old one.
-    pub(crate) fn is_in_old_cluster(peer: &ProbedPeer, founders: &[ProbedPeer]) -> bool {
-        peer.has_leader && founders.iter().all(|founder| founder.cluster != peer.cluster)
+    /// Once a founder has announced itself, the other `founders` can form the restored cluster, and a left-out member can join that.
+    pub(crate) fn has_joined_founders(peer: &ProbedPeer, founders: &[ProbedPeer]) -> bool {
+        peer.cluster.is_some() && founders.iter().any(|founder| founder.cluster == peer.cluster)
     }
 
     /// A restored cluster does not begin beside one that works. A member without a leader may yet regain its majority, but counts only
@@ -113,8 +107,8 @@ mod tests {
     fn a_founder_that_has_waited_tells_the_old_cluster_from_its_own() {
         let empty = ProbedPeer::new(String::new(), super::super::NO_ID, None);
         let led = ProbedPeer { cluster: Some(7), has_leader: true, ..empty.clone() };
-        assert!(LeftOut::is_in_old_cluster(&led, std::slice::from_ref(&empty)));
-        assert!(!LeftOut::is_in_old_cluster(&led, &[empty, led.clone()]));
+        assert!(!LeftOut::has_joined_founders(&led, std::slice::from_ref(&empty)));
+        assert!(LeftOut::has_joined_founders(&led, &[empty, led.clone()]));
     }
 
     #[test]
