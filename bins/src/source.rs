@@ -43,7 +43,7 @@ fn net(args: &SourceArgs) -> Result<NodeNet, Failure> {
 }
 
 /// Whether the first member of the source serves etcd's second API, and has keys there or does not show them.
-pub(crate) async fn has_keys_of_second_api(args: &SourceArgs) -> bool {
+pub(crate) async fn has_v2_keys(args: &SourceArgs) -> bool {
     let asking = async {
         let (_, address) = parse_url("--source", args.urls().first()?).ok()?;
         let mut stream = net(args).ok()?.connect(address).await.ok()?;

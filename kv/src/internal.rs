@@ -50,7 +50,7 @@ pub fn set_reported_revision(auth: &mut Arc<Auth>, revision: u64) {
     }
 }
 
-/// The same users and roles, with authentication enabled. `secret` signs the tokens.
+/// The same users and roles, with `root` among them, and authentication enabled. `secret` signs the tokens.
 #[must_use]
 pub fn with_authentication(auth: &Auth, secret: Bytes) -> Auth {
     auth.clone().enabled(secret)

@@ -82,6 +82,9 @@ pub(crate) struct MigrateArgs {
     /// With --pid, --unit or --manifest: the directory that gets raftkv's settings, which are etcd's
     #[arg(long, default_value = "./raftkv-adopt", value_name = "DIR", requires = "origin")]
     pub(crate) out: PathBuf,
+    /// Only write those settings; --data-dir is a copy of the directory that was migrated on another member
+    #[arg(long, requires = "origin", conflicts_with_all = ["from", "source"])]
+    pub(crate) settings_only: bool,
     #[command(flatten)]
     pub(crate) source: SourceArgs,
 }

@@ -31,8 +31,15 @@ pub(crate) async fn migrate(args: &MigrateArgs, as_json: bool) -> Result<ExitCod
     if let Some(etcd) = &etcd {
         // The settings must be usable before anything is written.
         as_served(&etcd.carried_over())?;
-        if let Some(members) = load_members_of_etcd(&args.data_dir)? {
-            return settings_for_copy(args, etcd, members, as_json);
+        if args.settings_only {
+            return settings_for_copy(args, etcd, as_json);
+        }
+        if load_members_of_etcd(&args.data_dir)?.is_some() {
+            return Err(Failure::NotDone(format!(
+                "{} is migrated already, and lacks what etcd has taken since. To migrate again, delete it first. If it is a copy \
+                 from another member, add --settings-only",
+                args.data_dir.display()
+            )));
         }
     }
     let input = Input::of(args, etcd.as_ref()).await?;
@@ -77,7 +84,7 @@ pub(crate) async fn migrate(args: &MigrateArgs, as_json: bool) -> Result<ExitCod
     match settings {
         Some(path) => print(
             format!(
-                "copy the directory to every other member, and run this command there too, for its settings. Then start each: {}",
+                "copy the directory to every other member, and run this command there with --settings-only. Then start each: {}",
                 start_command(&path)
             )
             .as_bytes(),
@@ -165,25 +172,19 @@ fn write_settings(args: &MigrateArgs, etcd: &EtcdSettings, members: String) -> R
 }
 
 /// The directory is a copy of one that was migrated on another machine.
-fn settings_for_copy(
-    args: &MigrateArgs,
-    etcd: &EtcdSettings,
-    members: String,
-    as_json: bool,
-) -> Result<ExitCode, Failure> {
+fn settings_for_copy(args: &MigrateArgs, etcd: &EtcdSettings, as_json: bool) -> Result<ExitCode, Failure> {
+    let members = load_members_of_etcd(&args.data_dir)?.ok_or_else(|| {
+        Failure::NotDone(format!(
+            "{} is not migrated; copy the migrated directory there first",
+            args.data_dir.display()
+        ))
+    })?;
     let path = write_settings(args, etcd, members)?;
     if as_json {
         print_json(&json!({ "settings": path.display().to_string(), "warnings": etcd.without_effect() }))?;
     } else {
         etcd.without_effect().iter().for_each(|warning| eprintln!("warning: {warning}"));
-        let dir = args.data_dir.display();
-        print(
-            format!(
-                "{dir} is migrated already, so only the settings are written. Start it: {}",
-                start_command(&path)
-            )
-            .as_bytes(),
-        )?;
+        print(format!("wrote the settings. Start this member: {}", start_command(&path)).as_bytes())?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -256,7 +257,7 @@ async fn from_running(
     snapshot: &Path,
     run: impl Fn(From<'_>) -> Result<(Migrated, Findings), Failure>,
 ) -> Result<(Migrated, Findings, Vec<String>), Failure> {
-    if crate::source::has_keys_of_second_api(args).await {
+    if crate::source::has_v2_keys(args).await {
         let text = "etcd has keys of its v2 API, and raftkv has no such API. Delete them, or restart etcd without --enable-v2";
         return Err(Failure::NotDone(text.to_owned()));
     }

@@ -91,7 +91,8 @@ impl EtcdSettings {
     /// Those of the etcd on this machine that listens for clients at this address, if its process can be read.
     pub(crate) fn of_listener(address: &str) -> Option<Self> {
         let read = |pid| Self::resolve(process::read(pid).ok()?, Origin::Process(pid)).ok();
-        let listens_at = |settings: &Self, end: &str| settings.listen_client_urls().iter().any(|url| url.ends_with(end));
+        let listens_at =
+            |settings: &Self, end: &str| settings.listen_client_urls().iter().any(|url| url.ends_with(end));
         let port = &address[address.rfind(':')?..];
         let mut found: Vec<Self> = process::all_etcds().into_iter().filter_map(read).collect();
         found.retain(|settings| listens_at(settings, port));

@@ -15,12 +15,15 @@ pub(crate) struct Unit {
     pub(crate) exec_start: String,
     pub(crate) user: Option<String>,
     pub(crate) group: Option<String>,
+    pub(crate) more_groups: Vec<String>,
 }
 
 /// `unit` is a name, or a file.
 pub(super) fn read(unit: &str) -> Result<(Launch, Unit), SettingsError> {
     let path = Path::new(unit);
-    let text = if path.is_file() { with_drop_ins(path)? } else { ask_systemd(unit)? };
+    // The name `etcd` may also be that of the program in this directory.
+    let is_file = path.is_file() && (unit.contains('/') || unit.ends_with(".service"));
+    let text = if is_file { with_drop_ins(path)? } else { ask_systemd(unit)? };
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or(unit).trim_end_matches(".service");
     let settings = service_settings(&text);
     let last = |key: &str| values(&settings, key).pop().map(str::to_owned);
@@ -35,6 +38,9 @@ pub(super) fn read(unit: &str) -> Result<(Launch, Unit), SettingsError> {
     }
     for file in values(&settings, "EnvironmentFile") {
         let file = expand_specifiers(file, name);
+        if file.contains(['*', '?', '%']) {
+            return Err(malformed("EnvironmentFile has a pattern; name etcd's process with --pid"));
+        }
         // A dash makes it optional.
         if file.strip_prefix('-').is_none_or(|file| Path::new(file).exists()) {
             variables.extend(variables_in_file(&read_file(Path::new(file.trim_start_matches('-')))?));
@@ -52,7 +58,9 @@ pub(super) fn read(unit: &str) -> Result<(Launch, Unit), SettingsError> {
     }
     let dir =
         last("WorkingDirectory").map_or_else(|| "/".into(), |dir| PathBuf::from(dir.trim_start_matches('-')));
-    let unit = Unit { name: name.to_owned(), exec_start, user: last("User"), group: last("Group") };
+    let more_groups = values(&settings, "SupplementaryGroups").into_iter().map(str::to_owned).collect();
+    let unit =
+        Unit { name: name.to_owned(), exec_start, user: last("User"), group: last("Group"), more_groups };
     Ok((Launch { command, variables, dir }, unit))
 }
 
@@ -128,8 +136,14 @@ fn variables_in_file(content: &[u8]) -> Vec<(String, String)> {
 fn expand_specifiers(text: &str, unit: &str) -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let (prefix, instance) = unit.split_once('@').unwrap_or((unit, ""));
+    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    let full_name = format!("{unit}.service");
     let specifiers = [
         ("%H", host.trim()),
+        ("%l", host.trim().split('.').next().unwrap_or_default()),
+        ("%m", machine.trim()),
+        ("%n", &full_name),
+        ("%I", &instance.replace('-', "/")),
         ("%N", unit),
         ("%p", prefix),
         ("%i", instance),

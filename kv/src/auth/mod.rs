@@ -168,8 +168,13 @@ impl Auth {
         new
     }
 
-    /// Enables authentication even without the user `root`. A copy does that when its source begins to refuse strangers.
-    pub(crate) fn enabled(self, secret: Bytes) -> Self {
+    /// Enables authentication, as a copy does when its source begins to refuse strangers.
+    ///
+    /// The source has the user `root` with that role then. Its password is unknown, but a certificate can stand for it.
+    pub(crate) fn enabled(mut self, secret: Bytes) -> Self {
+        // Each is refused or does nothing if it is so already.
+        let _ = self.carry_out(AuthChange::AddUser { name: ROOT.to_owned(), password: None });
+        let _ = self.carry_out(AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() });
         Self { is_enabled: true, secret, ..self }
     }
 

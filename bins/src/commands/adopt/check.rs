@@ -52,12 +52,14 @@ pub(super) async fn check(settings: &Path, as_json: bool) -> Result<ExitCode, Fa
 
 async fn check_once(source_args: &SourceArgs, config: &NodeConfig) -> Result<(), String> {
     let status = inspect(source_args).await?.status().await.map_err(|problem| problem.to_string())?;
-    expect_passing_front(source_args, config).await?;
     let own = status.members.iter().find(|member| member.id == status.member);
+    // These come first, because the front reports a failed connection until one succeeds.
+    let mut through_front = Ok(());
     for url in own.iter().flat_map(|member| &member.client_ur_ls) {
-        inspect(&SourceArgs { source: vec![url.clone()], ..source_args.clone() }).await?;
+        let args = SourceArgs { source: vec![url.clone()], ..source_args.clone() };
+        through_front = through_front.and(inspect(&args).await.map(drop));
     }
-    Ok(())
+    expect_passing_front(source_args, config).await.and(through_front)
 }
 
 /// Succeeds after a linearizable read.

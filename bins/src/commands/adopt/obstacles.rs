@@ -3,14 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv::internal::REQUEST_BYTES_CEILING;
 use raft::blocking::{Blocking, RealBlocking};
 use raft::disk::{Disk, RealDisk, SharedDisk};
 
 use super::access::Access;
 use super::plan::{Plan, release};
 use crate::commands::status::size;
-use crate::config::{split_url, units};
+use crate::config::split_url;
 use crate::etcd_settings::{EtcdSettings, as_served};
 use crate::failure::Failure;
 use crate::source;
@@ -60,7 +59,7 @@ pub(super) enum Obstacle {
     #[error(
         "etcd has keys of its v2 API, which raftkv does not serve; move them to the v3 API, or delete them"
     )]
-    SecondApi,
+    V2Keys,
     #[error(
         "revision {revision} has {} of keys and values, and raftkv takes {} at most; delete or overwrite them, and compact etcd",
         size(*.bytes), size(*.limit)
@@ -135,10 +134,15 @@ fn refused_settings(plan: &Plan) -> Vec<Obstacle> {
     errors.map(|error| Obstacle::Certificate(error.to_string())).collect()
 }
 
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RevisionSize {
+    bytes: u64,
+    revision: u64,
+}
+
 /// Reads one snapshot of etcd, as the copy will.
 pub(super) async fn in_data(plan: &Plan, access: &Access) -> Result<Vec<Obstacle>, Failure> {
-    let mut obstacles =
-        Vec::from_iter(source::has_keys_of_second_api(&access.args).await.then_some(Obstacle::SecondApi));
+    let mut obstacles = Vec::from_iter(source::has_v2_keys(&access.args).await.then_some(Obstacle::V2Keys));
     let scratch = crate::commands::migrate::scratch(&plan.data_dir)?;
     let path = scratch.path().join("snapshot.db");
     let disk: SharedDisk = Arc::new(RealDisk);
@@ -149,22 +153,25 @@ pub(super) async fn in_data(plan: &Plan, access: &Access) -> Result<Vec<Obstacle
         .await
         .map_err(Failure::NotDone)?;
 
-    let limit = plan.settings.get("max-request-bytes").and_then(|bytes| units::bytes::<u64>(bytes).ok());
-    let limit = limit.unwrap_or(REQUEST_BYTES_CEILING).min(REQUEST_BYTES_CEILING);
+    let limit = as_served(&plan.settings)?.1.limits.request_bytes;
     let found = etcd::database::visit(&disk, &path, |contents| {
-        let mut largest = (0, 0);
-        let mut current = (0, 0);
+        let mut largest = RevisionSize::default();
+        let mut current = RevisionSize::default();
         for version in contents.versions {
             let kv = version?.kv;
+            if current.revision != kv.mod_revision {
+                current = RevisionSize { bytes: 0, revision: kv.mod_revision };
+            }
             // Deletions have a short form.
-            let bytes = if kv.version == 0 { 0 } else { (kv.key.len() + kv.value.len()) as u64 };
-            current = (if current.1 == kv.mod_revision { current.0 + bytes } else { bytes }, kv.mod_revision);
+            if kv.version > 0 {
+                current.bytes += (kv.key.len() + kv.value.len()) as u64;
+            }
             largest = largest.max(current);
         }
         Ok(largest)
     });
     match found.flatten() {
-        Ok((bytes, revision)) if bytes > limit => {
+        Ok(RevisionSize { bytes, revision }) if bytes > limit => {
             obstacles.push(Obstacle::LargeRevision { revision, bytes, limit })
         }
         Ok(_) => {}

@@ -120,9 +120,10 @@ fn for_unit(unit: &Unit, plan: &Plan, flags: &[String], out: &Path) -> Result<Ve
     const INSTALLED: &str = "/etc/raftkv/raftkv.yaml";
     let user = unit.user.as_deref().unwrap_or("root");
     let drop_in = format!(
-        "[Service]\n# As etcd's user, raftkv can read etcd's certificates, and compare its settings before the cut.\nUser={user}\nGroup={}\n\
+        "[Service]\n# As etcd's user, raftkv can read etcd's certificates, and compare its settings before the cut.\nUser={user}\nGroup={}\nSupplementaryGroups={}\n\
          ReadWritePaths=-{}\nExecStart=\nExecStart=/usr/bin/raftkv serve --config-file {INSTALLED} $RAFTKV_ARGS\n",
         unit.group.as_deref().unwrap_or_default(),
+        unit.more_groups.join(" "),
         plan.data_dir.display()
     );
     let mut commands = vec![
@@ -150,13 +151,34 @@ fn for_unit(unit: &Unit, plan: &Plan, flags: &[String], out: &Path) -> Result<Ve
         ));
     }
     commands.push("systemctl daemon-reload".to_owned());
-    Ok(vec![
-        format!("Install raftkv's package, and then the settings:\n{}", commands.join("\n")),
+    let install = format!("Install raftkv's package, and then the settings:\n{}", commands.join("\n"));
+    let restart = format!(
+        "Move etcd, and put the front in its place:\nsystemctl restart --no-block {}\nsystemctl enable --now --no-block raftkv",
+        quoted(&unit.name)
+    );
+    Ok([Some(install), check_credentials(unit, plan), Some(restart)].into_iter().flatten().collect())
+}
+
+/// A front that cannot read these files does not listen, and etcd has moved by then.
+fn check_credentials(unit: &Unit, plan: &Plan) -> Option<String> {
+    let flags = ["source-cacert", "source-cert", "source-key", "source-password-file"];
+    let files: Vec<String> =
+        flags.iter().filter_map(|flag| plan.settings.get(*flag)).map(|it| quoted(it)).collect();
+    let properties = [
+        format!("User={}", unit.user.as_deref().unwrap_or("root")),
+        format!("Group={}", unit.group.as_deref().unwrap_or_default()),
+        format!("SupplementaryGroups={}", unit.more_groups.join(" ")),
+        "ProtectHome=yes".to_owned(),
+        "PrivateTmp=yes".to_owned(),
+    ];
+    let properties = properties.map(|property| format!("-p {}", quoted(&property))).join(" ");
+    (!files.is_empty()).then(|| {
         format!(
-            "Move etcd, and put the front in its place:\nsystemctl restart --no-block {}\nsystemctl enable --now --no-block raftkv",
-            quoted(&unit.name)
-        ),
-    ])
+            "Check that the service can read its credentials. If not, put them into /etc/raftkv for its user, and begin again:\n\
+             systemd-run --quiet --wait --pipe {properties} head --quiet --bytes=0 {}",
+            files.join(" ")
+        )
+    })
 }
 
 fn for_manifest(
@@ -180,7 +202,12 @@ fn for_manifest(
             word(&write_file(out, "etcd.yaml", &text)?),
             path = word(&manifest.path),
         ),
-        None => format!("Give etcd {} in {}, and start raftkv at once:\n{start}", flags.join(" "), manifest.path.display()),
+        None => format!(
+            "Give etcd {} in {}, remove the variables {} there, and start raftkv at once:\n{start}",
+            flags.join(" "),
+            manifest.path.display(),
+            replaced_variables(plan).collect::<Vec<_>>().join(" and ")
+        ),
     });
     Ok(steps)
 }

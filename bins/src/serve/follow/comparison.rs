@@ -19,7 +19,7 @@ use crate::cli::{JwtOptions, SourceArgs};
 use crate::config::NodeConfig;
 use crate::etcd_settings::{EtcdSettings, as_served};
 use crate::net::NodeNet;
-use crate::source::has_keys_of_second_api;
+use crate::source::has_v2_keys;
 use crate::tls::TlsFiles;
 
 /// The start of a connection with HTTP/2, and its settings. A server that accepts the client answers.
@@ -50,7 +50,7 @@ pub(super) enum Difference {
     #[error("the source takes larger requests than this member's {limit}; give it the source's --{flag}")]
     LowerLimit { flag: &'static str, limit: u64 },
     #[error("the source has keys of etcd's v2 API, which raftkv does not serve")]
-    SecondApi,
+    V2Keys,
     #[error("the source has another --{0}; `raftkv adopt` writes out the same settings")]
     Setting(&'static str),
     #[error("a handshake of TLS has taken too long; try again")]
@@ -90,8 +90,8 @@ impl Comparison {
         if inspection.exceeds_request_bytes(limits.request_bytes as usize).await? {
             return Err(Difference::LowerLimit { flag: "max-request-bytes", limit: limits.request_bytes });
         }
-        if has_keys_of_second_api(&self.args).await {
-            return Err(Difference::SecondApi);
+        if has_v2_keys(&self.args).await {
+            return Err(Difference::V2Keys);
         }
         self.compare_settings()
     }
@@ -140,8 +140,8 @@ impl Comparison {
 
     /// The settings that decide who gets in, and that no request of this member can show.
     fn compare_settings(&self) -> Result<(), Difference> {
-        let theirs =
-            EtcdSettings::of_listener(&self.target).and_then(|settings| as_served(&settings.carried_over()).ok());
+        let theirs = EtcdSettings::of_listener(&self.target)
+            .and_then(|settings| as_served(&settings.carried_over()).ok());
         etcd::internal::note_settings_read(&self.front, theirs.is_some());
         let Some((args, config)) = theirs else { return Ok(()) };
         let jwt = args.etcd.jwt_options().cloned().unwrap_or_default();

@@ -137,10 +137,24 @@ pub fn migrate_with_findings(
 }
 
 /// The voters that have started. Others have no name, or no say.
+///
+/// After a restore by etcd 3.4, the bucket still has the earlier members. From 3.5 on, the database also has Raft's own list.
 fn members(import: &Import) -> Result<Vec<EtcdMember>, BackupError> {
+    let mut voters = None;
+    for pair in import.read("meta", Some)? {
+        let pair = pair?;
+        if pair.key == "confState" {
+            voters = serde_json::from_slice::<Value>(&pair.value)
+                .ok()
+                .and_then(|it| it["voters"].as_array().cloned());
+        }
+    }
     let mut members = Vec::new();
     for member in import.read("members", |pair| serde_json::from_slice::<Value>(&pair.value).ok())? {
         let member = member?;
+        if voters.as_ref().is_some_and(|voters| !voters.is_empty() && !voters.contains(&member["id"])) {
+            continue;
+        }
         let urls = member["peerURLs"].as_array().into_iter().flatten();
         let peer_urls = urls.filter_map(Value::as_str).map(str::to_owned).collect();
         if let Some(name) =
@@ -150,6 +164,7 @@ fn members(import: &Import) -> Result<Vec<EtcdMember>, BackupError> {
         }
     }
     members.sort();
+    members.dedup();
     Ok(members)
 }
 

@@ -48,6 +48,10 @@ impl Session {
     }
 }
 
+fn pause_after(hashing: Duration) -> Duration {
+    (PAUSE_FACTOR * hashing).max(PAUSE_MIN).min(raft::drawn!(PAUSE_MAX, 2_000))
+}
+
 impl Follower {
     pub(super) async fn compare(&self) -> Result<(), Problem> {
         loop {
@@ -66,7 +70,7 @@ impl Follower {
     fn is_comparison_due(&self) -> bool {
         let view = self.view();
         let notes = self.notes();
-        let pause = (PAUSE_FACTOR * notes.hashing).max(PAUSE_MIN).min(raft::drawn!(PAUSE_MAX, 2_000));
+        let pause = pause_after(notes.hashing);
         let is_copying =
             view.state.users.is_none() || notes.activity.is_some() || view.state.is_loading(view.revision);
         let source_answers = notes.contact.is_some_and(|(_, at)| self.since(at) < 2 * POLL_PAUSE);
@@ -141,7 +145,9 @@ impl Follower {
         if is_known || session.report().await?.is_some() {
             return Ok(None);
         }
-        let only = self.turn_for_snapshot().await;
+        // No cutover may rely on the last comparison any more.
+        self.notes().hashes = None;
+        let only = self.wait_for_snapshot_slot().await;
         let hashed = async {
             let (survey, import) = self.fetch_snapshot(session).await?;
             let (revision, compacted) = (survey.state.revision, survey.state.compacted);
@@ -151,6 +157,12 @@ impl Follower {
         let hashed = hashed.await;
         drop(only);
         self.drop_unused_snapshot().await;
+        if let Err(problem) = &hashed {
+            // The next attempt costs the source another hash, and may fail alike.
+            self.note_problem(JOB, problem);
+            let hashing = self.notes().hashing;
+            self.sleep(pause_after(hashing) / 10).await;
+        }
         hashed
     }
 }

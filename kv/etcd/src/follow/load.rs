@@ -101,7 +101,7 @@ impl Follower {
     }
 
     /// Waits until the source has had its rest. There is only one snapshot at a time, until the result is dropped.
-    pub(super) async fn turn_for_snapshot(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(super) async fn wait_for_snapshot_slot(&self) -> tokio::sync::MutexGuard<'_, ()> {
         let only = self.snapshot_file.lock().await;
         let rest = self.notes().rest_ends.map(|end| end.since(self.clock.now()));
         self.sleep(rest.unwrap_or_default()).await;
@@ -141,11 +141,15 @@ impl Follower {
             source = session.revision,
             "loading a snapshot of the source"
         );
-        self.note_new_attempt(super::copy::JOB);
-        let only = self.turn_for_snapshot().await;
+        // The source answers again. But a load that has failed may do so again, and stays a problem until one succeeds.
+        if !self.notes().has_load_failed {
+            self.note_new_attempt(super::copy::JOB);
+        }
+        let only = self.wait_for_snapshot_slot().await;
         let loaded = Box::pin(self.download_and_load(session, view)).await;
         drop(only);
         self.drop_unused_snapshot().await;
+        self.notes().has_load_failed = loaded.is_err();
         loaded?;
         tracing::info!(revision = self.view().revision, "loaded the snapshot of the source");
         self.note_success(super::copy::JOB);

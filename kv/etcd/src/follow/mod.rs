@@ -152,6 +152,8 @@ struct Notes {
     users_copied: Option<Monotonic>,
     /// Until when the source is not asked for another snapshot.
     rest_ends: Option<Monotonic>,
+    /// Whether the last attempt to load a snapshot has failed.
+    has_load_failed: bool,
     /// What the job that has a snapshot is doing.
     activity: Option<String>,
     /// Why each job has failed last, unless it has worked since.

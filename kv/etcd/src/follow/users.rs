@@ -70,10 +70,8 @@ impl Session {
             all.update(role);
             all.update(pb::AuthRoleGetResponse { header: None, ..found }.encode_to_vec());
         }
-        // Authentication needs the user `root`. With TLS, this member's certificate may stand for it, so a read shows nothing.
-        let may_be_root =
-            users.iter().any(|name| name == "root") && self.endpoint.name().starts_with("https");
-        let is_enabled = self.refuses_strangers().await? || (may_be_root && self.takes_logins().await?);
+        // Authentication needs the user `root`.
+        let is_enabled = users.iter().any(|name| name == "root") && self.has_authentication().await?;
         let hash = all.finalize().first_chunk().map_or(0, |start| u64::from_le_bytes(*start));
         Ok(SourceUsers {
             identity: hash & !ENABLED | u64::from(is_enabled),
@@ -81,8 +79,10 @@ impl Session {
         })
     }
 
-    async fn refuses_strangers(&self) -> Result<bool, Problem> {
-        Ok(self.read_without_token().await?.is_some())
+    /// For etcd 3.4. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
+    async fn has_authentication(&self) -> Result<bool, Problem> {
+        let has_tls = self.endpoint.name().starts_with("https");
+        Ok(self.read_without_token().await?.is_some() || (has_tls && self.takes_logins().await?))
     }
 
     /// Why the source refuses a read from this member without its token, if it does.
@@ -116,7 +116,7 @@ impl Follower {
         let copied = self.view().state.users;
         let is_same = match session.counted_users().await? {
             Some(identity) => copied == Some(identity),
-            None => copied.is_some_and(|it| it & ENABLED != 0) || !session.refuses_strangers().await?,
+            None => copied.is_some_and(|it| it & ENABLED != 0) || !session.has_authentication().await?,
         };
         if is_same || raft::mutant!("keys-before-users") { Ok(()) } else { Err(Problem::UsersChanged) }
     }
@@ -164,6 +164,12 @@ impl Follower {
         identity: u64,
     ) -> Result<(), Problem> {
         let _copying = self.copying_users.lock().await;
+        let was_closed_meanwhile =
+            self.view().state.users == Some(OUTDATED) && view.state.users != Some(OUTDATED);
+        if was_closed_meanwhile && !source.is_enabled() {
+            // The snapshot is older than that, and would open the copy again.
+            return Err(Problem::UsersChanged);
+        }
         let has_them = view.state.phase == Phase::Following
             && self.view().state.users == Some(identity)
             && self.api.access().auth_of_member().await.is_ok_and(|own| is_copy(&own, source));

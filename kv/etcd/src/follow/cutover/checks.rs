@@ -8,6 +8,7 @@ use raft::core::NodeId;
 
 use super::machine::PAUSE_MAX;
 use super::obstacle::Obstacle;
+use crate::follow::front::AtAddress;
 use crate::follow::{Follower, Message, Problem, Session};
 use crate::proto::raftkvpb::SwitchRequest;
 
@@ -33,15 +34,14 @@ impl Follower {
         let fronts = if checks_addresses {
             self.expect_fronts(&advertised, &members).await?
         } else {
+            self.expect_no_stray_front(&advertised, &members).await?;
             advertised.into_iter().map(|url| (self.own_id(), url)).collect()
         };
         expect_no_alarm(session).await?;
         self.expect_current_copy(session).await?;
         // For a cut, `accept_loss` accepts the differences.
         if !request.skip_address_check && !request.accept_loss {
-            self.ask_all(&members, Message::CompareSettings)
-                .await
-                .map_err(|(member, problem)| Obstacle::SettingsDiffer { member, problem })?;
+            self.expect_same_settings(&members).await?;
         }
         Ok(fronts)
     }
@@ -92,11 +92,35 @@ impl Follower {
         members: &[NodeId],
     ) -> Result<Vec<(NodeId, String)>, Obstacle> {
         let found = join_all(urls.iter().map(|url| self.front_at(url))).await;
-        let check = |(url, member): (&String, Option<NodeId>)| match member {
-            Some(member) if members.contains(&member) => Ok((member, url.clone())),
-            _ => Err(Obstacle::AddressWithoutFront(url.clone())),
+        let check = |(url, found): (&String, AtAddress)| match found {
+            AtAddress::FrontOf(member) if members.contains(&member) => Ok((member, url.clone())),
+            AtAddress::FrontOf(_) | AtAddress::StrayFront => Err(Obstacle::StrayFront(url.clone())),
+            AtAddress::NoFront => Err(Obstacle::AddressWithoutFront(url.clone())),
         };
         urls.iter().zip(found).map(check).collect()
+    }
+
+    /// The operator may vouch for an address that this cluster cannot reach, but not for a front that would go on passing writes.
+    async fn expect_no_stray_front(&self, urls: &[String], members: &[NodeId]) -> Result<(), Obstacle> {
+        let checks = join_all(urls.chunks(1).map(|url| self.expect_fronts(url, members))).await;
+        let mut obstacles = checks.into_iter().filter_map(Result::err);
+        obstacles.find(|obstacle| matches!(obstacle, Obstacle::StrayFront(_))).map_or(Ok(()), Err)
+    }
+
+    /// Members answer a difference and a failed comparison alike, with an error. Only a difference comes twice.
+    async fn expect_same_settings(&self, members: &[NodeId]) -> Result<(), Obstacle> {
+        let Err((member, first)) = self.ask_all(members, Message::CompareSettings).await else {
+            return Ok(());
+        };
+        match self.ask_all(members, Message::CompareSettings).await {
+            Ok(()) => Ok(()),
+            Err((again, problem @ Problem::Member(_)))
+                if again == member && problem.to_string() == first.to_string() =>
+            {
+                Err(Obstacle::SettingsDiffer { member, problem })
+            }
+            Err((member, problem)) => Err(Obstacle::NotCompared { member, problem }),
+        }
     }
 
     /// Checks that this cluster has the source's keys and users, and room for more. Also copies the leases, so that few are left.

@@ -43,6 +43,8 @@ pub(super) enum Obstacle {
     UsersOutdated,
     #[error("the leader does not reach the source, but another member does")]
     OtherMemberReachesSource,
+    #[error("member {} cannot compare its settings with the source's: {problem}", .member.0)]
+    NotCompared { member: NodeId, problem: Problem },
     /// It may be restarting.
     #[error(transparent)]
     SourceDown(Problem),
@@ -62,6 +64,13 @@ pub(super) enum Obstacle {
          front there. If only this cluster cannot reach that address, add --skip-address-check"
     )]
     AddressWithoutFront(String),
+    #[error(
+        "the front at {0} has no member in this cluster, so it would go on passing writes to the source; restart its process as a \
+         member, or stop it"
+    )]
+    StrayFront(String),
+    #[error("the way back has changed meanwhile; look at `raftkv status`, and repeat this command")]
+    WayBackChanged,
     #[error(
         "a switch needs every member, but member {id} is not ready: {problem}. If it is gone for good, make sure that its \
          process stays stopped, run `raftkv member remove {id}`, and repeat this command",
@@ -99,6 +108,7 @@ impl Obstacle {
                 | Self::HashesUnknown
                 | Self::UsersOutdated
                 | Self::OtherMemberReachesSource
+                | Self::NotCompared { .. }
                 | Self::SourceDown(_)
                 | Self::Failed(Problem::LoginExpired)
         )
@@ -112,7 +122,12 @@ impl Command {
             return Err(Obstacle::LeaderChanges);
         }
         if view.state.turn != turn {
-            return Err(Obstacle::TurnEnded);
+            // `finish` acknowledges why a way back has ended, so the operator must have seen that.
+            return Err(if action == Action::Finish {
+                Obstacle::WayBackChanged
+            } else {
+                Obstacle::TurnEnded
+            });
         }
         match (action, view.state.phase) {
             (Action::Cut, Phase::Following) => Ok(Self::Cut),

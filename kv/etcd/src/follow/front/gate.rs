@@ -1,7 +1,7 @@
 //! Decides whether a front passes its clients to the source, holds them, or serves them. It has no I/O.
 //!
 //! Holding and serving are always safe, because the replicated state refuses what a member must not do. Passing is safe only while
-//! no cut has succeeded. A cut needs the consent of each running front. One that has just started may have consented before, and its
+//! no cut has succeeded. A cut needs the consent of each member's front, and is refused beside one without a member. One that has just started may have consented before, and its
 //! member's state may be old or gone. So it passes nobody until it has a [`Clearance`].
 
 use kv::follow::Phase;

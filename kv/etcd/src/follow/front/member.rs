@@ -83,17 +83,35 @@ impl Follower {
         Some(FrontReport { member: self.own_id().0, ..report })
     }
 
-    /// The member whose front stands at a URL, if it is one of this cluster.
-    pub(in crate::follow) async fn front_at(&self, url: &str) -> Option<NodeId> {
+    /// What stands at a URL.
+    pub(in crate::follow) async fn front_at(&self, url: &str) -> AtAddress {
         let asking = async {
             let mut stream = self.setup.net.connect(raft::address::host_port(url)).await?;
             stream.write_all(PROBE).await?;
             let mut answer = String::new();
             stream.take(64).read_to_string(&mut answer).await.map(|_| answer)
         };
-        let answer = clock::timeout(&*self.clock, TIMEOUT, asking).await.ok()?.ok()?;
-        answer.strip_prefix(&format!("{} ", self.cluster()))?.parse().ok().map(NodeId)
+        let answer = clock::timeout(&*self.clock, TIMEOUT, asking).await.ok().and_then(Result::ok);
+        let ids = answer.and_then(|answer| {
+            let (cluster, member) = answer.split_once(' ')?;
+            Some((cluster.parse::<u64>().ok()?, NodeId(member.parse().ok()?)))
+        });
+        match ids {
+            Some((cluster, member)) if cluster == self.cluster() => AtAddress::FrontOf(member),
+            Some(_) => AtAddress::StrayFront,
+            None => AtAddress::NoFront,
+        }
     }
+}
+
+/// What answers at an address that the source advertises.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::follow) enum AtAddress {
+    /// The front of this member of this cluster.
+    FrontOf(NodeId),
+    /// A front without a member, or one of another cluster. No cut can make it hold its clients.
+    StrayFront,
+    NoFront,
 }
 
 fn has_own_keys(view: &FollowView) -> bool {

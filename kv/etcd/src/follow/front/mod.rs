@@ -32,6 +32,7 @@ use crate::proto::raftkvpb::front_report::Mode;
 use clients::Clients;
 use feed::{Fed, Handshake, Served};
 use gate::{Clearance, Gate, News};
+pub(super) use member::AtAddress;
 pub(crate) use member::front_reports;
 
 /// What a member sends to learn whose front stands at an address. No protocol of a client begins like this.
@@ -40,6 +41,8 @@ const PROBE: &[u8] = b"\0raftkv front?\n";
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often a front that passes clients without its cluster's confirmation looks for a mark.
 const MARK_PAUSE: Duration = Duration::from_secs(2);
+/// How long a front without a member waits for the first answer of the source.
+const CLEARANCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may take for its first bytes.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the source may take to accept a connection, or to close it. That is longer than a cut may take.
@@ -129,13 +132,19 @@ impl Front {
     }
 
     /// The member has stopped. Goes on passing clients, and completes when the source no longer takes the writes.
+    ///
+    /// It also completes if the source does not answer. The front then serves nobody, and a restart may help the member.
     pub(crate) async fn outlive_member(&self) {
         if raft::mutant!("front-ends-with-member") {
             return;
         }
         self.learn(News::MemberEnded);
-        // The front has the sender, so the wait cannot fail.
-        let _ = self.gate.subscribe().wait_for(|gate| gate.clearance == Clearance::Denied).await;
+        let mut gate = self.gate.subscribe();
+        let knows = async { gate.wait_for(|gate| gate.clearance != Clearance::Unknown).await.is_ok() };
+        if clock::timeout(&*self.source.clock(), CLEARANCE_TIMEOUT, knows).await.is_ok() {
+            // The front has the sender, so the wait cannot fail.
+            let _ = gate.wait_for(|gate| gate.clearance == Clearance::Denied).await;
+        }
     }
 
     fn gate(&self) -> Gate {
