@@ -221,9 +221,18 @@ impl Needed {
     }
 }
 
-/// Whether etcd refuses an entry of its log for this reason too.
-const fn is_shared_with_etcd(refusal: &Refusal) -> bool {
-    !matches!(refusal, Refusal::DuplicateKey { .. } | Refusal::Unreadable { .. })
+/// Whether etcd refuses an entry of its log for this reason too. Its older releases check no permissions in a nested transaction.
+const fn is_shared_with_etcd(refusal: &Refusal, is_nested: bool) -> bool {
+    match refusal {
+        Refusal::DuplicateKey { .. } | Refusal::Unreadable { .. } => false,
+        Refusal::Auth(_) => !is_nested,
+        _ => true,
+    }
+}
+
+fn has_nested_transaction(operation: &Operation) -> bool {
+    let Operation::Txn(txn) = operation else { return false };
+    txn.success.iter().chain(&txn.failure).any(|step| matches!(step, TxnOperation::Txn(_)))
 }
 
 /// Brings the survey's state up to the end of the log. Returns the new versions.
@@ -290,9 +299,10 @@ pub(super) fn replay(
         // To enable authentication is the only change that etcd does not count.
         let (before, counts) =
             (sequel.auth().revision(), !matches!(operation, Operation::Auth(AuthChange::Enable { .. })));
+        let is_nested = has_nested_transaction(&operation);
         let refusal = kv::internal::operate_in_sequel(&mut sequel, &caller, operation);
         if let Some(refusal) = refusal.map_err(|error| failed(error.to_string()))?
-            && !is_shared_with_etcd(&refusal)
+            && !is_shared_with_etcd(&refusal, is_nested)
         {
             return Err(unlike_etcd(index, &refusal));
         }

@@ -146,11 +146,13 @@ impl Follower {
             self.note_new_attempt(super::copy::JOB);
         }
         let only = self.wait_for_snapshot_slot().await;
+        self.notes().passwords.begin_load();
         let loaded = Box::pin(self.download_and_load(session, view)).await;
         drop(only);
         self.drop_unused_snapshot().await;
         self.notes().has_load_failed = loaded.is_err();
         loaded?;
+        self.notes().passwords.end_load(self.clock.now());
         tracing::info!(revision = self.view().revision, "loaded the snapshot of the source");
         self.note_success(super::copy::JOB);
         Ok(())

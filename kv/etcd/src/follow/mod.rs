@@ -148,8 +148,7 @@ struct Notes {
     hashing: Duration,
     /// How many watches in a row were given up because their events were overdue.
     stalled_watches: u32,
-    /// When the users were copied.
-    users_copied: Option<Monotonic>,
+    passwords: users::Passwords,
     /// Until when the source is not asked for another snapshot.
     rest_ends: Option<Monotonic>,
     /// Whether the last attempt to load a snapshot has failed.

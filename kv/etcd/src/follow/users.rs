@@ -3,10 +3,13 @@
 //! A copy must not show a key to somebody whom the source would refuse. So it takes new keys only after it has seen that the source
 //! still has the same users. If the source begins to refuse strangers, the copy does too, before it has the new users.
 
+use std::time::Duration;
+
 use kv::auth::Auth;
 use kv::follow::{Event, Phase};
 use kv::server::FollowView;
 use prost::Message;
+use raft::clock::Monotonic;
 use sha2::{Digest, Sha256};
 use tonic::Code;
 
@@ -24,6 +27,9 @@ const ENABLED: u64 = 1;
 /// The identity of a copy's users that are known to be outdated. No source has it.
 const OUTDATED: u64 = WITH_REVISION | ENABLED;
 
+/// An older copy of the passwords was made for a command that has ended.
+const PASSWORDS_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// What the source says about its users and roles.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SourceUsers {
@@ -36,6 +42,41 @@ pub(super) struct SourceUsers {
 impl SourceUsers {
     pub(super) const fn is_enabled(self) -> bool {
         self.identity & ENABLED != 0
+    }
+}
+
+/// etcd 3.4 does not tell when a password changes. So each command for a cut needs a snapshot that began after it did.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Passwords {
+    #[default]
+    Unknown,
+    Wanted,
+    Loading,
+    Copied(Monotonic),
+}
+
+impl Passwords {
+    pub(super) fn begin_load(&mut self) {
+        if *self == Self::Wanted {
+            *self = Self::Loading;
+        }
+    }
+
+    pub(super) fn end_load(&mut self, now: Monotonic) {
+        if *self == Self::Loading {
+            *self = Self::Copied(now);
+        }
+    }
+
+    /// Whether a command may go on. That uses up the copy; otherwise this asks for one.
+    pub(super) fn take_if_copied(&mut self, now: Monotonic) -> bool {
+        let is_copied = matches!(*self, Self::Copied(at) if now.since(at) < PASSWORDS_AGE_MAX);
+        *self = match *self {
+            _ if is_copied => Self::Unknown,
+            Self::Loading => Self::Loading,
+            _ => Self::Wanted,
+        };
+        is_copied
     }
 }
 
@@ -176,7 +217,6 @@ impl Follower {
         if !has_them {
             self.decide(view.state.turn, Event::Users(Box::new(source.clone()), identity)).await?;
         }
-        self.notes().users_copied = Some(self.clock.now());
         Ok(())
     }
 }
@@ -189,4 +229,25 @@ fn is_copy(own: &Auth, source: &Auth) -> bool {
         && own.reported_revision() >= source.reported_revision()
         && own.roles() == source.roles()
         && own_users.eq(source_users)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::clock::{Clock, RealClock};
+
+    use super::*;
+
+    #[test]
+    fn only_a_snapshot_that_began_after_the_command_has_its_passwords() {
+        let now = RealClock.now();
+        let mut passwords = Passwords::default();
+        passwords.begin_load();
+        assert!(!passwords.take_if_copied(now));
+        passwords.end_load(now);
+        assert!(!passwords.take_if_copied(now), "that snapshot began earlier");
+        passwords.begin_load();
+        passwords.end_load(now);
+        assert!(passwords.take_if_copied(now));
+        assert!(!passwords.take_if_copied(now), "the next command needs its own");
+    }
 }

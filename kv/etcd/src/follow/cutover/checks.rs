@@ -9,13 +9,12 @@ use raft::core::NodeId;
 use super::machine::PAUSE_MAX;
 use super::obstacle::Obstacle;
 use crate::follow::front::AtAddress;
+use crate::follow::users::Passwords;
 use crate::follow::{Follower, Message, Problem, Session};
 use crate::proto::raftkvpb::SwitchRequest;
 
 /// The other side must be able to catch up within this time before a cutover begins.
 const LAG_MAX: Duration = Duration::from_millis(500);
-/// etcd 3.4 does not tell when a password changes, so the users must have been copied within this time.
-const USERS_AGE_MAX: Duration = Duration::from_secs(30);
 
 impl Follower {
     /// Returns the source's client URLs, each with the member whose front stands there.
@@ -128,9 +127,11 @@ impl Follower {
         self.expect_equal(self.api.follow().until(|view| view.revision >= session.revision)).await?;
         let users = session.users().await?;
         let state = self.view().state;
-        let is_recent = self.notes().users_copied.is_some_and(|at| self.since(at) < USERS_AGE_MAX);
-        if state.users != Some(users.identity) || !(users.covers_passwords || is_recent) {
-            self.wants_snapshot.send_replace(true);
+        let has_passwords = users.covers_passwords || self.notes().passwords.take_if_copied(self.clock.now());
+        if state.users != Some(users.identity) || !has_passwords {
+            if self.notes().passwords != Passwords::Loading {
+                self.wants_snapshot.send_replace(true);
+            }
             return Err(Obstacle::UsersOutdated);
         }
         let space = self.api.monitor().status().await;

@@ -50,6 +50,10 @@ const LOCKED_OUT: &str = "this etcd refuses a login that carries an old token, s
     `raftkv cut back`; etcd 3.5 and later accept it";
 const OLD_CERTIFICATES: &str = "a client certificate of X.509 version 1 is refused, although etcd accepts it; `raftkv status` \
     counts the clients that a front refuses";
+const WITHOUT_USER: &str = "a client without a user, or whose certificate names none, is refused everything, also the status and the \
+    list of members";
+const UNTOLD_PASSWORDS: &str =
+    "this etcd does not tell when a password changes, so change none while `raftkv cut` runs";
 const WAY_BACK_ENDS: [&str; 2] = [
     "the source gets no more writes, and `raftkv cut back` is not possible any more",
     "when you remove a front, move its URLs to --listen-client-urls, and the source's to --advertise-client-urls",
@@ -122,6 +126,9 @@ impl Follower {
         if session.endpoint.name().starts_with("https") {
             notices.push(OLD_CERTIFICATES);
         }
+        let users = session.users().await?;
+        notices.extend(users.is_enabled().then_some(WITHOUT_USER));
+        notices.extend((!users.covers_passwords).then_some(UNTOLD_PASSWORDS));
         if request.dry_run {
             return Ok(response(Outcome::Ready, notices));
         }
