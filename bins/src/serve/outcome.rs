@@ -76,7 +76,7 @@ fn how_to_add(name: &str, own: &str, config: &NodeConfig, has_front: bool) -> St
     };
     format!(
         "run `{etcdctl} member remove ID` if `{etcdctl} member list` shows {name}, then `{etcdctl} member add {name} \
-         --peer-urls={}`, and start it with --initial-cluster-state existing{warning}",
+         --peer-urls={}`, and start it with --initial-cluster-state existing (with --config-file, in that file){warning}",
         url(own, config)
     )
 }

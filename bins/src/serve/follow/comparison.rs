@@ -19,7 +19,7 @@ use crate::cli::{JwtOptions, SourceArgs};
 use crate::config::NodeConfig;
 use crate::etcd_settings::{EtcdSettings, as_served};
 use crate::net::NodeNet;
-use crate::source::has_v2_keys;
+use crate::source::{self, has_v2_keys};
 use crate::tls::TlsFiles;
 
 /// The start of a connection with HTTP/2, and its settings. A server that accepts the client answers.
@@ -87,13 +87,21 @@ impl Comparison {
         if inspection.exceeds_operations(limits.txn_operations).await? {
             return Err(Difference::LowerLimit { flag: "max-txn-ops", limit: limits.txn_operations as u64 });
         }
-        if inspection.exceeds_request_bytes(limits.request_bytes as usize).await? {
+        if self.exceeds_request_bytes(limits.request_bytes).await? {
             return Err(Difference::LowerLimit { flag: "max-request-bytes", limit: limits.request_bytes });
         }
         if has_v2_keys(&self.args).await {
             return Err(Difference::V2Keys);
         }
         self.compare_settings()
+    }
+
+    /// This has a connection of its own. With TLS, etcd 3.4 never gives back the window that a refused request has taken, so
+    /// repeated probes would block the one that the copy uses.
+    async fn exceeds_request_bytes(&self, limit: u64) -> Result<bool, Difference> {
+        let source =
+            source::connect(&self.args).map_err(|failure| Difference::Unknown(failure.to_string()))?;
+        Ok(Inspection::of(&source).await?.exceeds_request_bytes(limit as usize).await?)
     }
 
     /// Connects to the source and to this member under each name of the front, with the certificate for the source and without one.
@@ -138,7 +146,7 @@ impl Comparison {
         }
     }
 
-    /// The settings that decide who gets in, and that no request of this member can show.
+    /// The settings that decide who gets in and what is kept, and that no request of this member can show.
     fn compare_settings(&self) -> Result<(), Difference> {
         let theirs = EtcdSettings::of_listener(&self.target)
             .and_then(|settings| as_served(&settings.carried_over()).ok());
@@ -156,6 +164,10 @@ impl Comparison {
             ("client-cert-allowed-hostname", tls.allowed_hosts == own_tls.allowed_hosts),
             ("tls-min-version or --tls-max-version", tls.versions == own_tls.versions),
             ("auth-token", jwt.sign_method == self.jwt.sign_method && have_same_key(&jwt, &self.jwt)),
+            (
+                "auto-compaction-retention",
+                config.limits.auto_compaction() == self.config.limits.auto_compaction(),
+            ),
             ("cors", config.http.origins == own_http.origins),
             ("host-whitelist", config.http.hosts == own_http.hosts),
         ];
