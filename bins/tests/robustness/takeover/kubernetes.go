@@ -22,7 +22,7 @@ type apiServer struct {
 func startAPIServer(machines []*machine) *apiServer {
 	file := func(name string) string { return filepath.Join(root, name) }
 	must(0, os.WriteFile(file("tokens"), []byte("t,admin,1,system:masters\n"), 0o600))
-	words := []string{"kube-apiserver", "--etcd-servers=" + strings.Join(urls(machines, "10.0.0.1", 2379), ","),
+	words := []string{"kube-apiserver", "--etcd-servers=" + strings.Join(urls(machines, (*machine).publicURL), ","),
 		"--etcd-cafile=" + file("ca.crt"), "--etcd-certfile=" + file("apiserver.crt"), "--etcd-keyfile=" + file("apiserver.key"),
 		"--etcd-compaction-interval=20s", "--bind-address=127.48.1.2", "--advertise-address=127.48.1.2", "--secure-port=6443",
 		"--tls-cert-file=" + file("server.crt"), "--tls-private-key-file=" + file("server.key"), "--endpoint-reconciler-type=none",

@@ -21,13 +21,6 @@ import (
 
 var areUsersEnabled bool
 
-func urls(machines []*machine, host string, port int) (all []string) {
-	for _, m := range machines {
-		all = append(all, m.url(host, port))
-	}
-	return all
-}
-
 func connect(user string, endpoints ...string) (client *clientv3.Client) {
 	config := clientv3.Config{Endpoints: endpoints, TLS: clientTLS, Logger: zap.NewNop(), DialTimeout: 5 * time.Second}
 	if areUsersEnabled {
@@ -51,7 +44,7 @@ func expectAnswer(endpoints ...string) {
 
 // leaderOf returns the index of the machine on which a program leads.
 func leaderOf(machines []*machine, program string) int {
-	all := map[string][]string{"etcd": urls(machines, "127.0.0.1", 12379), "raftkv": urls(machines, "10.0.0.1", 23800)}[program]
+	all := map[string][]string{"etcd": urls(machines, (*machine).hiddenURL), "raftkv": urls(machines, (*machine).ownURL)}[program]
 	client := connect("root", all...)
 	defer client.Close()
 	return max(0, slices.IndexFunc(all, func(url string) bool {
@@ -62,7 +55,7 @@ func leaderOf(machines []*machine, program string) int {
 
 // prepare gives etcd its data and its users.
 func prepare(machines []*machine) {
-	all, ctx := urls(machines, "10.0.0.1", 2379), context.Background()
+	all, ctx := urls(machines, (*machine).publicURL), context.Background()
 	expectAnswer(all...)
 	client := connect("root", all...)
 	defer client.Close()
@@ -111,7 +104,7 @@ type load struct {
 }
 
 func startLoad(machines []*machine, api *apiServer) *load {
-	all := urls(machines, "10.0.0.1", 2379)
+	all := urls(machines, (*machine).publicURL)
 	l := &load{client: connect("app", all...), acknowledged: map[string]int64{}, watched: map[string]int64{},
 		promised: map[string]time.Time{}, ended: map[string]time.Time{}, lastWrite: time.Now()}
 	l.watcher = connect("root", all...)
@@ -333,7 +326,7 @@ func (l *load) expectAllWrites() {
 }
 
 func expectEqualHashes(machines []*machine) {
-	all := append(urls(machines, "127.0.0.1", 12379), urls(machines, "10.0.0.1", 23800)...)
+	all := append(urls(machines, (*machine).hiddenURL), urls(machines, (*machine).ownURL)...)
 	var hashes []string
 	retry("all six members have the same hash", func(ctx context.Context) error {
 		hashes = nil
@@ -355,7 +348,7 @@ func expectEqualHashes(machines []*machine) {
 
 // expectLargeDeleteCopied deletes many keys in one revision of etcd. For a watch with fragments, etcd would work on that for minutes.
 func expectLargeDeleteCopied(machines []*machine) {
-	source, own := connect("root", machines[0].url("127.0.0.1", 12379)), connect("root", machines[0].url("10.0.0.1", 23800))
+	source, own := connect("root", machines[0].hiddenURL()), connect("root", machines[0].ownURL())
 	defer source.Close()
 	defer own.Close()
 	write := func(operations ...clientv3.Op) (revision int64) {
@@ -384,7 +377,7 @@ func expectLargeDeleteCopied(machines []*machine) {
 
 // measureWayBack lets many clients write for two seconds, and measures how fast etcd gets their revisions.
 func measureWayBack(machines []*machine) {
-	own, hidden, ctx := connect("root", urls(machines, "10.0.0.1", 23800)...), connect("root", machines[0].url("127.0.0.1", 12379)), context.Background()
+	own, hidden, ctx := connect("root", urls(machines, (*machine).ownURL)...), connect("root", machines[0].hiddenURL()), context.Background()
 	newest := func(client *clientv3.Client) int64 { return must(client.Get(ctx, "none")).Header.Revision }
 	first, began := newest(own), time.Now()
 	var writers sync.WaitGroup

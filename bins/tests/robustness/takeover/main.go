@@ -20,7 +20,7 @@ var (
 	raftkv   = flag.String("raftkv", "raftkv", "the program to test")
 	etcd     = flag.String("etcd", "etcd", "the source")
 	pagePath = flag.String("page", "docs/moving.md", "the page to follow")
-	setup    = flag.String("setup", "kubeadm", "the section of the page: systemd or kubeadm")
+	setup    = flag.String("setup", "kubeadm", "what starts etcd: systemd or kubeadm")
 	hasUsers = flag.Bool("users", false, "enable authentication")
 	megabyte = flag.Int("megabytes", 10, "the size of the data")
 	cuts     = flag.Int("cuts", 2, "how often to cut there and back; in the second round, a leader is killed during each switch")
@@ -75,22 +75,22 @@ func main() {
 }
 
 func testCuts(page page) {
-	machines := newMachines(page)
+	machines := newMachines()
 	for _, m := range machines {
 		m.startEtcd()
 	}
 	prepare(machines)
 	api := startAPIServer(machines)
 	load := startLoad(machines, api)
+	var operator *operator
 	for _, m := range machines {
-		m.move(page)
+		operator = m.move(page)
 		if *hasUsers && isBefore36() {
 			load.renewLogins()
 		}
 		load.expectWatched(fmt.Sprint("app/moved/", m.number))
 	}
 	load.hasMoved.Store(true)
-	operator := newOperator(page)
 	began := time.Now()
 	operator.succeed("cut --dry-run")
 	fmt.Printf("raftkv has caught up after %.1f s\n", time.Since(began).Seconds())
@@ -132,8 +132,9 @@ func testCuts(page page) {
 	expectEqualHashes(machines)
 	operator.succeed("cut finish")
 	for _, m := range machines {
-		m.finish()
+		m.finish(page)
 	}
+	expectMembersAtOldAddresses(machines)
 	load.expectAllWrites()
 	for _, command := range slices.Sorted(maps.Keys(pauses)) {
 		all := slices.Sorted(slices.Values(pauses[command]))

@@ -6,61 +6,90 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
-	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-const etcdURL, raftkvURL = "http://127.48.1.1:2379", "http://127.48.1.2:2379"
+const etcdURL = "http://127.48.1.1:2379"
 
-func startSingle(name, program, url, dataDir string, flags ...string) *process {
-	peer := strings.Replace(url, "2379", "2380", 1)
-	words := append(strings.Fields(program), "--name=one", "--data-dir="+dataDir, "--listen-client-urls="+url, "--advertise-client-urls="+url,
-		"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer, "--initial-cluster=one="+peer, "--bcrypt-cost=4")
-	p := startProcess(name, append(words, flags...), nil)
-	expectAnswer(url)
-	return p
+// singleMember returns the flags of a cluster with one member, for etcd or raftkv.
+func singleMember(dataDir string) []string {
+	const peer = "http://127.48.1.1:2380"
+	return []string{"--name=one", "--data-dir=" + dataDir, "--listen-client-urls=" + etcdURL, "--advertise-client-urls=" + etcdURL,
+		"--listen-peer-urls=" + peer, "--initial-advertise-peer-urls=" + peer, "--initial-cluster=one=" + peer, "--bcrypt-cost=4"}
 }
 
 // testMigrate kills etcd with writes that are only in its log, several times. raftkv must then have what etcd has after a restart.
 func testMigrate(p page) {
-	from, random := filepath.Join(root, "m1-etcd"), rand.New(rand.NewPCG(1, 2))
-	start := func() *process { return startSingle("etcd", *etcd, etcdURL, from, "--backend-batch-interval=1h") }
+	m := &machine{number: 1}
+	random := rand.New(rand.NewPCG(1, 2))
+	m.installEtcdUnit(append(singleMember(m.path("/var/lib/etcd")), "--backend-batch-interval=1h"))
+	m.write(passwordFile, password)
+	start := func() *process {
+		words, env := m.readUnit("etcd")
+		return startAnswering("etcd", words, env)
+	}
+	withUnit := strings.Replace(p.command("raftkv migrate --unit etcd"), "--unit etcd", "--unit "+etcdUnit, 1)
+	withoutSettings := p.command("raftkv migrate --from")
+	whileRunning := "raftkv migrate --source-user root --source-password-file " + passwordFile + " --data-dir /var/lib/raftkv --source " + etcdURL
 	server := start()
-	for round := range 6 {
+	for round, command := range []string{withUnit, withoutSettings, withUnit, withoutSettings, withUnit, whileRunning} {
 		scramble(random, round)
-		command := localize(p.command("raftkv migrate --from"), 1)
-		if round == 5 {
-			command = fmt.Sprint("raftkv migrate --source-user root --source-password-file password --data-dir m1-raftkv --source ", etcdURL)
-			must(0, os.WriteFile(filepath.Join(root, "password"), []byte(password), 0o600))
-		} else {
+		if command != whileRunning {
 			server.kill()
 		}
-		files := func() string {
-			return string(must(exec.Command("sh", "-c", "cd "+from+" && cksum member/*/*").Output()))
+		before := m.etcdChecksums()
+		output, log := m.run(command)
+		// etcd's flag for its batches has no effect in raftkv.
+		log = regexp.MustCompile(`warning: --backend-batch-interval is left out.*`).ReplaceAllString(log, "")
+		if strings.Contains(log, "warning") || (round == 0 && strings.Contains(output, "its log: 0")) {
+			fail("`%s`: %s%s", command, log, output)
 		}
-		before, migrate := files(), exec.Command(*raftkv, strings.Fields(command)[1:]...)
-		migrate.Dir = root
-		output, err := migrate.CombinedOutput()
-		if err != nil || strings.Contains(string(output), "warning") || (round == 0 && strings.Contains(string(output), "its log: 0")) {
-			fail("`%s`: %v: %s", command, err, output)
+		if command != whileRunning && m.etcdChecksums() != before {
+			fail("etcd's files have changed")
 		}
-		if round < 5 {
-			if files() != before {
-				fail("etcd's files have changed")
-			}
-			server = start()
-		}
-		copy := startSingle("raftkv", *raftkv+" serve", raftkvURL, filepath.Join(root, "m1-raftkv"))
-		if theirs, own := describe(etcdURL), describe(raftkvURL); theirs != own {
+		server.kill()
+		own := m.describeMigrated(command == withUnit, output)
+		server = start()
+		if theirs := describe(etcdURL); theirs != own {
 			fail("after round %d, etcd has\n%s\nand raftkv\n%s", round, theirs, own)
 		}
-		fmt.Printf("round %d: %s\n", round, strings.Join(strings.Split(string(output), "\n")[4:6], "; "))
-		copy.kill()
-		must(0, os.RemoveAll(filepath.Join(root, "m1-raftkv")))
+		fmt.Printf("round %d: %s\n", round, strings.Join(regexp.MustCompile(`revision.*`).FindAllString(output, 2), "; "))
 	}
+}
+
+func startAnswering(name string, words, env []string) *process {
+	p := startProcess(name, words, env)
+	expectAnswer(etcdURL)
+	return p
+}
+
+func (m *machine) etcdChecksums() string {
+	cksum := exec.Command("sh", "-c", "cksum member/*/*")
+	cksum.Dir = m.path("/var/lib/etcd")
+	return string(must(cksum.Output()))
+}
+
+// describeMigrated starts raftkv at etcd's address, describes what it has, and removes it. If `raftkv migrate` has written settings,
+// its output has the command for the start.
+func (m *machine) describeMigrated(hasSettings bool, output string) string {
+	dataDir := m.path("/var/lib/raftkv")
+	words := append([]string{*raftkv, "serve"}, singleMember(dataDir)...)
+	if hasSettings {
+		command := regexp.MustCompile(`raftkv serve --config-file .*`).FindString(output)
+		if command == "" {
+			fail("`raftkv migrate` does not say how to start: %s", output)
+		}
+		words = m.words(command)
+	}
+	server := startAnswering("raftkv", words, nil)
+	description := describe(etcdURL)
+	server.kill()
+	must(0, os.RemoveAll(dataDir))
+	return description
 }
 
 // scramble makes random requests, of which etcd refuses some. From round 3 on, there are users.

@@ -17,17 +17,6 @@ func readPage() page {
 	return page(must(os.ReadFile(*pagePath)))
 }
 
-// block returns the code block that has this text.
-func (p page) block(text string) string {
-	for _, found := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(string(p), -1) {
-		if strings.Contains(found[1], text) {
-			return found[1]
-		}
-	}
-	fail("no block of the page has %q", text)
-	return ""
-}
-
 // command returns the command of the page that begins with this text, without its comment.
 func (p page) command(start string) string {
 	found := regexp.MustCompile(`(?m)^\$ (` + regexp.QuoteMeta(start) + `[^#\n]*)`).FindStringSubmatch(string(p))
@@ -37,12 +26,11 @@ func (p page) command(start string) string {
 	return strings.TrimSpace(found[1])
 }
 
-// arguments returns the items of the list in a manifest that are flags.
-func arguments(manifest string) (flags []string) {
-	for _, found := range regexp.MustCompile(`(?m)^    - (--.*)$`).FindAllStringSubmatch(manifest, -1) {
-		flags = append(flags, found[1])
+// expect fails unless the page has this text.
+func (p page) expect(text string) {
+	if !strings.Contains(string(p), text) {
+		fail("the page does not say %q", text)
 	}
-	return flags
 }
 
 // operator runs the commands of the page.
@@ -51,13 +39,16 @@ type operator struct {
 	env  []string
 }
 
-func newOperator(p page) *operator {
+// newOperator takes the variables from the command `export` in the last step of `raftkv adopt`.
+func newOperator(p page, export string) *operator {
 	o := &operator{page: p}
-	for _, start := range []string{"export RAFTKV_ENDPOINTS", "export RAFTKV_CACERT"} {
-		o.env = append(o.env, strings.Fields(localize(p.command(start), 1))[1:]...)
-	}
-	if *hasUsers {
-		o.env = append(o.env, "RAFTKV_USER=root:"+password)
+	for _, variable := range strings.Fields(export)[1:] {
+		variable = strings.ReplaceAll(variable, "'", "")
+		// The commands would ask for the password.
+		if strings.HasPrefix(variable, "RAFTKV_USER=") {
+			variable += ":" + password
+		}
+		o.env = append(o.env, variable)
 	}
 	return o
 }
