@@ -65,14 +65,23 @@ pub(crate) fn etcd_e2e(arguments: &[String]) -> Result {
     run.args(arguments).env("RAFTKV", raftkv()?).run()
 }
 
-/// Both sections of the page, and `raftkv migrate`. CI takes etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, and a
-/// release build moves 1 GB.
+/// Follows `docs/moving.md` with a unit, a manifest and `raftkv migrate`, and runs a few seeds of the differential test. CI takes
+/// etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, a release build moves 1 GB, and each etcd gets 100 seeds.
 pub(crate) fn takeover(arguments: &[String]) -> Result {
-    let (dir, harness) = (fresh_dir("target/takeover")?, root().join("target/takeover-harness"));
-    go("go -C bins/tests/robustness build -o")?.arg(&harness).arg("./takeover").run()?;
+    let (dir, programs) = (fresh_dir("target/takeover")?, root().join("target/takeover-programs"));
+    std::fs::create_dir_all(&programs)?;
+    go("go -C bins/tests/robustness build -o")?
+        .arg(&programs)
+        .args(["./takeover", "./differential"])
+        .run()?;
     let (old, new) = (tools::etcd()?.join("etcd"), root().join("target/etcd/etcd"));
-    let mut runs =
-        vec![(&old, "-migrate"), (&old, "-setup=systemd -users -cuts=0"), (&old, "-setup=kubeadm")];
+    let mut runs = vec![
+        ("takeover", &old, "-migrate"),
+        ("takeover", &old, "-setup=systemd -users -cuts=0"),
+        ("takeover", &old, "-setup=kubeadm"),
+        // Together, these seeds have each way to move. `-list` shows what they draw.
+        ("differential", &old, "-self-test -seed=12,24,28,35,41,66,89,110,131,185"),
+    ];
     let mut raftkv = raftkv()?;
     match arguments {
         [] => {}
@@ -83,14 +92,18 @@ pub(crate) fn takeover(arguments: &[String]) -> Result {
                 shell::command("cargo build --locked --release -p raftkv").run()?;
                 raftkv = root().join("target/release/raftkv");
             }
-            runs.extend(
-                ["-migrate", "-setup=systemd -users", "-megabytes=1000 -cuts=10 -write-gap=5ms -burst=32"]
-                    .map(|flags| (&new, flags)),
-            );
+            runs.extend([
+                ("takeover", &new, "-migrate"),
+                ("takeover", &new, "-setup=systemd -users"),
+                ("takeover", &new, "-megabytes=1000 -cuts=10 -write-gap=5ms -burst=32"),
+                ("differential", &old, "-seed=1 -count=100"),
+                ("differential", &new, "-seed=101 -count=100"),
+            ]);
         }
         _ => return Err("the only argument is `full`".into()),
     }
-    for (etcd, flags) in runs {
+    for (name, etcd, flags) in runs {
+        let harness = programs.join(name);
         let mut run = program(&harness);
         run.path_from(&tools::kubernetes()?).env("TMPDIR", &dir);
         run.arg("-raftkv").arg(&raftkv).arg("-etcd").arg(etcd).args(flags.split(' ')).run()?;

@@ -125,6 +125,9 @@ func (t *trial) waitUntilReady(started time.Time) {
 		if err != nil {
 			t.endIfFitting(output)
 		}
+		if strings.Contains(output, "differs from the source") {
+			fail("the cut is refused, and nothing that was drawn explains it: %w", err)
+		}
 		return err
 	})
 }

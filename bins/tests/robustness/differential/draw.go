@@ -76,6 +76,8 @@ type draw struct {
 	signing string
 	// Whether raftkv is `root` in etcd by a certificate, and not by a password.
 	followsByCertificate bool
+	// Whether the last changes of users are all new passwords. The API of etcd 3.4 shows nothing of those.
+	changesOnlyPasswords bool
 
 	// When each of the unusual requests is sent.
 	unusual map[oddity]phase
@@ -127,6 +129,7 @@ func newDraw(seed uint64) draw {
 		d.dropped = pick(random, droppable...)
 	}
 	d.probesNested = d.move != migrateAfterKill || oneIn(random, 3)
+	d.changesOnlyPasswords = d.hasUsers && oneIn(random, 3)
 	return d
 }
 
@@ -182,6 +185,9 @@ func (d draw) String() string {
 	parts := []string{string(d.move), fmt.Sprintf("%s [%s]", d.given, strings.Join(settings, " "))}
 	if d.hasUsers {
 		parts = append(parts, "users")
+	}
+	if d.changesOnlyPasswords {
+		parts = append(parts, "new passwords")
 	}
 	for _, kind := range oddities {
 		if when := d.unusual[kind.name]; when != never {

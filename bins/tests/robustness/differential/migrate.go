@@ -2,6 +2,8 @@ package main
 
 // The move with `raftkv migrate`.
 
+import "strings"
+
 func (t *trial) migrate() {
 	t.endTokens()
 	before := t.probeAll(clientPort)
@@ -18,7 +20,8 @@ func (t *trial) migrate() {
 	default:
 		origin = append([]string{"--pid", t.etcd.id()}, t.sourceAccess()...)
 	}
-	t.succeedOrRefuse(append([]string{"migrate", "--data-dir", "raftkv-data"}, origin...)...)
+	output := t.succeedOrRefuse(append([]string{"migrate", "--data-dir", "raftkv-data"}, origin...)...)
+	t.isLimitLowered = t.requestLimit() > requestBytesCeiling && strings.Contains(output, "above 8 MiB")
 	t.etcd.kill()
 
 	t.raftkv = t.start("raftkv", []string{*raftkv, "serve", "--config-file", settingsFile})

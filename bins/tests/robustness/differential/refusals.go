@@ -31,7 +31,7 @@ func (t *trial) fittingReasons() (patterns []string) {
 	counts := func(kind oddity) bool {
 		return t.unusual[kind] == late || (t.unusual[kind] == early && !t.isAdopted)
 	}
-	add(t.requestLimit() > requestBytesCeiling && !t.isAdopted, `max-request-bytes|request_bytes`)
+	add(t.requestLimit() > requestBytesCeiling, `--max-request-bytes`)
 	add(counts(hugeRevision), `revision \d+(, which)? has \d`)
 	add(counts(longKey), `a key has 20000 bytes`)
 	add(counts(secondAPI), `v2 API`)

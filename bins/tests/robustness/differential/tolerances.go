@@ -19,6 +19,9 @@ func (t *trial) afterMove(before abilities, it attempt, isDoneNow bool) bool {
 		// A limit that the operator has left out may be higher now.
 		return it.probe == "exceed "+t.dropped
 	}
+	if it.probe == "stay within max-request-bytes" {
+		return t.isLimitLowered
+	}
 	// Simple tokens are only in etcd's memory. Their clients log in again.
 	hasSimpleToken := it.client.token != "" && t.signing == ""
 	return hasSimpleToken || wasUnchecked(before, it)

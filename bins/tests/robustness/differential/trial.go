@@ -27,6 +27,8 @@ type trial struct {
 	clients    []client
 	// Whether `raftkv adopt` has found no obstacle.
 	isAdopted bool
+	// Whether `raftkv migrate` has warned that raftkv takes only smaller requests.
+	isLimitLowered bool
 	// How much CPU time etcd has used while raftkv followed.
 	burden time.Duration
 }

@@ -99,17 +99,17 @@ func (t *trial) endTokens() {
 	}
 	t.keepTokens("old")
 	for _, user := range users {
-		switch t.random.IntN(6) {
-		case 0, 1:
+		switch choice := t.random.IntN(6); {
+		case choice < 2 || t.changesOnlyPasswords:
 			t.changeUsers(func(c *connection) {
 				must(c.auth.UserChangePassword(c.ctx, &pb.AuthUserChangePasswordRequest{Name: user, Password: secondPassword}))
 			})
-		case 2:
+		case choice == 2:
 			t.changeUsers(func(c *connection) { must(c.auth.UserDelete(c.ctx, &pb.AuthUserDeleteRequest{Name: user})) })
 			if oneIn(t.random, 2) {
 				t.changeUsers(func(c *connection) { t.addUser(c, user, secondPassword) })
 			}
-		case 3:
+		case choice == 3:
 			t.changeUsers(t.grantPermission)
 		}
 	}
