@@ -33,7 +33,7 @@ pub enum RecoveryRequest {
 pub(crate) enum RecoveryMarker {
     /// The member has started with it, whether it has recovered or not.
     Seen(RecoveryRequest),
-    /// So many forced starts in a row were refused, and have ended. So does a restore that leaves a working cluster out.
+    /// So many forced starts in a row were refused, and have ended. Or so many unforced starts with a restored backup.
     Refused { times: usize },
     /// So many forced starts with a restored backup were refused. Such a start may go on as usual, so the member may have got a log since.
     NotAlone { times: usize },

@@ -366,8 +366,8 @@ impl Discovery<'_> {
                  restore that backup on all members and remove --restore",
                 peer.address
             ),
-            _ if view.list.len() == 1 && view.is_called => String::from(
-                "the list names only this node, but a cluster has called it. Complete the list; or stop the members of that cluster, \
+            _ if view.is_called && view.sights.iter().all(|it| it.cluster.is_none()) => String::from(
+                "a cluster has called this node, but answers at no listed address. Complete the list; or stop the members of that cluster, \
                  and restart this node",
             ),
             _ if view.list.len() == 1 => String::from(

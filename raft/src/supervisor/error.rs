@@ -182,10 +182,10 @@ pub enum PrepareError {
         "{0}; correct this member's TLS settings for peers, or stop that node first. If that address is no member's any more, take it off the list, and after a recovery also out of `restore/former-peers` in the data directory"
     )]
     Unidentified(Objection),
-    /// Its list was half-written, and it would bootstrap a cluster of itself alone.
+    /// Its list may be half-written, and it would bootstrap a cluster of too few members.
     #[error(
-        "--initial-cluster-file named only this member, but it has changed since, or a cluster has called. So this node forms no \
-         cluster of its own. Start it again when the file is complete"
+        "--initial-cluster-file may be incomplete: it has changed since the start, or a cluster has called that answers at no listed \
+         address. So this node forms no new cluster. Start it again when the file is complete, or that cluster is stopped"
     )]
     PartialList,
     /// It would be one of two clusters at the listed addresses.
@@ -195,12 +195,16 @@ pub enum PrepareError {
          an empty data directory, and add this member there. To restore the backup, stop all other members first"
     )]
     NotAlone,
-    /// Its order to begin alone was refused too often, and the cluster that has refused it may only be silent.
+    /// Its restore was refused too often, and the cluster that has refused it may only be silent.
     #[error(
-        "this member has found another cluster at its last starts with --force-new-cluster, so it no longer tries to begin its own. \
-         If all other members are stopped, start it without that option"
+        "this member has found another cluster at its last starts, so it no longer tries to begin its own. To go on with the restored \
+         backup, stop all other members, delete {}, and start it again",
+        path.display()
     )]
-    GivenUp,
+    GivenUp {
+        /// The file that counts the refusals.
+        path: PathBuf,
+    },
     /// It would bootstrap an empty cluster beside the files of an earlier one.
     #[error(
         "{} has a folder removed-*, which may be the only copy of a cluster's data, so this node forms no empty cluster. Let it join \

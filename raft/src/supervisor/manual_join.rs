@@ -26,6 +26,9 @@ use crate::{address, clock, identity};
 /// The time between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// Within this time, a cluster calls again at an address where nobody has listened.
+const CALL_PATIENCE: Duration = Duration::from_millis(1500);
+
 /// The time between two log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -53,41 +56,45 @@ pub(super) async fn settle(
             if let Some(address) = find_cluster(&own.address, &others, environment).await {
                 return Err(PrepareError::ClusterExists { address });
             }
+            if list_file.is_some() && !crate::mutant!("founders-ignore-calls") {
+                expect_silence(supervisor, None, &options.listen, own, CALL_PATIENCE).await?;
+            }
         }
         ManualStart::BootstrapAfterSilence => {
-            if let Some(read_list) = list_file {
-                expect_silence(supervisor, &read_list, &options.listen, own).await?;
-            }
+            tracing::info!(
+                "the list names only this member, which bootstraps unless that changes or a cluster calls"
+            );
+            expect_silence(supervisor, list_file.as_ref(), &options.listen, own, LONE_LIST_PATIENCE).await?;
         }
         ManualStart::AsConfigured => {}
     }
     Ok(())
 }
 
-/// Fails if a cluster calls, or the list gets further names, within [`LONE_LIST_PATIENCE`].
+/// Fails if a cluster calls within `patience`, or if the `lone_list` gets further names.
 async fn expect_silence(
     supervisor: &Supervisor,
-    read_list: &ReadMemberList,
+    lone_list: Option<&ReadMemberList>,
     listen: &str,
     own: Member,
+    patience: Duration,
 ) -> Result<(), PrepareError> {
-    tracing::info!(
-        "the list names only this member, which bootstraps unless that changes or a cluster calls"
-    );
     let identity = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
     let responder = ProbeResponder::begin(&supervisor.prober, listen, identity, own.context)
         .await
         .map_err(|source| StartError::Listen { address: listen.to_owned(), source })?;
-    let deadline = supervisor.clock.now() + LONE_LIST_PATIENCE;
-    let mut is_alone = true;
-    while is_alone && supervisor.clock.now() < deadline {
+    let deadline = supervisor.clock.now() + patience;
+    let mut is_complete = true;
+    while is_complete && supervisor.clock.now() < deadline {
         clock::sleep(&*supervisor.clock, PAUSE).await;
-        let read_list = Arc::clone(read_list);
-        let list = run_on(&*supervisor.worker, move || read_list()).await;
-        is_alone = matches!(list, Some(Ok(list)) if list.len() == 1) && !responder.is_called();
+        if let Some(read_list) = lone_list.cloned() {
+            let list = run_on(&*supervisor.worker, move || read_list()).await;
+            is_complete = matches!(list, Some(Ok(list)) if list.len() == 1);
+        }
+        is_complete &= !responder.is_called();
     }
     responder.close(&*supervisor.clock).await;
-    if is_alone { Ok(()) } else { Err(PrepareError::PartialList) }
+    if is_complete { Ok(()) } else { Err(PrepareError::PartialList) }
 }
 
 /// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.

@@ -11,6 +11,7 @@ use super::intent::{Intent, Members, SelfHealing};
 use super::program::Program;
 use super::recover::{Inspection, Recoverer};
 use super::{Supervisor, manual_join, quarantine};
+use crate::datadir::FORCED;
 use crate::identity;
 use crate::node::{Environment, NodeOptions, StartError};
 
@@ -82,7 +83,8 @@ pub(super) async fn prepare<P: Program>(
     options.join &= !is_recovered;
     let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
-        let is_told_to_be_alone = decide::is_told_to_be_alone(disk, !others.is_empty(), is_told_to_recover);
+        let is_told_to_be_alone = options.members.len() == 1
+            && decide::is_told_to_be_alone(disk, !others.is_empty(), is_told_to_recover);
         let list_file = if is_told_to_be_alone { None } else { intent.list_file };
         manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
     }
@@ -166,23 +168,26 @@ async fn check_founders(
 ) -> Result<LoneVerdict, PrepareError> {
     let disk = found.state;
     let is_forced = found.is_forced_to_bootstrap(intent.recover);
-    let is_given_up = intent.recover.is_some() && found.is_bootstrap_given_up();
-    if is_given_up {
+    let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
+    let order = decide::lone_order(disk, is_forced, lists_only_itself);
+    let has_left_out = !intent.left_out.addresses.is_empty();
+    let leaves_members_out = order == Some(LoneOrder::OnlyFounder) || has_left_out;
+    if leaves_members_out && found.stays_refused(intent.recover) {
+        return Err(PrepareError::GivenUp { path: options.data_dir.join(FORCED) });
+    }
+    if intent.recover.is_some() && found.is_bootstrap_given_up() {
         tracing::warn!(
             "--force-new-cluster is ignored, because it was refused {} times. To try again, start once without it",
             decide::REFUSALS_MAX
         );
     }
-    let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
-    let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let left_out = probe_left_out(intent, disk, recoverer).await;
     let list = LoneList {
         // A restore that names one member of a longer file has dropped that file from the intent.
         is_file: intent.list_file.is_some() || (lists_only_itself && intent.left_out.is_current),
-        has_left_out: !intent.left_out.addresses.is_empty(),
+        has_left_out,
     };
     let verdict = match order {
-        Some(order) if is_given_up && list.stays_refused(order) => return Err(PrepareError::GivenUp),
         Some(_) => {
             judge_lone_order(disk, list.counts_calls(is_forced), options, environment, recoverer).await?
         }
@@ -191,7 +196,7 @@ async fn check_founders(
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
     refuse_beside_left_out(intent, left_out, is_forced_alone, found, recoverer).await?;
     if verdict == LoneVerdict::Refused {
-        if is_forced {
+        if is_forced || order == Some(LoneOrder::OnlyFounder) {
             recoverer.record_refusal(found, intent.recover).await?;
         }
         if order == Some(LoneOrder::OnlyFounder) {

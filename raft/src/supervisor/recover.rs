@@ -80,6 +80,10 @@ impl Inspection {
         !self.state.is_member() && decide::is_bootstrap_given_up(self.marker)
     }
 
+    pub(super) fn stays_refused(&self, request: Option<RecoveryRequest>) -> bool {
+        !self.state.is_member() && decide::stays_refused(request, self.marker)
+    }
+
     pub(super) fn would_attempt(&self, request: RecoveryRequest) -> bool {
         decide::judge_request(request, self.cluster(), self.marker) == Verdict::Attempt
     }

@@ -43,7 +43,7 @@ impl LifeCycle {
         if self.options.heals && has_cluster_begun_with_backup(view) {
             return Step::SetAside;
         }
-        if !self.has_list_settled() || self.is_backup_superseded(view) || self.is_lone_list_doubted(view) {
+        if !self.has_list_settled() || self.is_backup_superseded(view) || self.is_list_doubted(view) {
             return Step::Listen;
         }
         Step::Form { is_alone: self.bootstraps_alone(view) }
@@ -58,9 +58,13 @@ impl LifeCycle {
         }
     }
 
-    /// To bootstrap with all listed members is to begin alone if the list has one name. A call shows that it may lack the others.
-    fn is_lone_list_doubted(&self, view: &View) -> bool {
-        view.list.len() == 1 && self.options.founding != Bootstrap::Alone && is_called_by_unlisted(view)
+    /// A call shows that the list may lack the members of a cluster that works. The listed ones would then begin a second one.
+    ///
+    /// etcd's runbooks restore one member after the other, while the rest of the old cluster still runs and calls. Such a cluster has
+    /// answered at a listed address, and the bootstrap waits for those members anyway.
+    fn is_list_doubted(&self, view: &View) -> bool {
+        let may_know_caller = self.has_cluster_answered && view.list.len() > 1;
+        self.options.founding != Bootstrap::Alone && is_called_by_unlisted(view) && !may_know_caller
     }
 
     /// Quarantined files show that a cluster has existed, and may now be its only copy. An empty or restored cluster would hide that.
@@ -71,7 +75,9 @@ impl LifeCycle {
     /// A cluster that has answered or called once still exists when it falls silent. Its members may only be restarting.
     fn remember_clusters(&mut self, view: &View) {
         let is_called = view.is_called && !mutant!("heal-ignores-calls");
-        self.has_seen_cluster |= is_called || view.sights.iter().any(|peer| peer.cluster.is_some());
+        let has_answer = view.sights.iter().any(|peer| peer.cluster.is_some());
+        self.has_cluster_answered |= has_answer;
+        self.has_seen_cluster |= is_called || has_answer;
     }
 
     /// A stray volume at a listed address can answer for a cluster of its own. So a cluster with a leader comes first, and then the

@@ -192,12 +192,6 @@ impl LoneList {
     pub(crate) const fn counts_calls(self, is_forced: bool) -> bool {
         self.is_file && (is_forced || self.has_left_out)
     }
-
-    /// Whether a member whose flag was given up is refused without a probe. Its file may not name the cluster that has refused it, so a
-    /// supervisor would repeat its start until that cluster happens to be silent.
-    pub(crate) const fn stays_refused(self, order: LoneOrder) -> bool {
-        self.is_file && matches!(order, LoneOrder::OnlyFounder)
-    }
 }
 
 /// What becomes of the order to be the only member of a new cluster, apart from a recovery.
@@ -277,7 +271,8 @@ pub(crate) enum ManualStart {
     /// It waits until a listed member knows its address, and joins with the id that it has there. With a restored backup, its
     /// node then refuses to start.
     Join,
-    /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. Otherwise it bootstraps.
+    /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. A list file may lack that
+    /// cluster's members, so then a call refuses it too. Otherwise it bootstraps.
     BootstrapUnlessClusterAnswers,
     /// Its file names only itself, and may be half-written. It bootstraps only if that stays so, and no cluster calls.
     BootstrapAfterSilence,
@@ -311,13 +306,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lone_start_with_a_list_file_listens_for_calls_or_stays_refused() {
+    fn a_lone_start_with_a_list_file_listens_for_calls() {
         let short = LoneList { is_file: true, has_left_out: false };
         let stale = LoneList { has_left_out: true, ..short };
         assert!(short.counts_calls(true) && stale.counts_calls(true) && stale.counts_calls(false));
         assert!(!LoneList { is_file: false, ..stale }.counts_calls(true), "etcd's flag is often outdated");
-        assert!(short.stays_refused(LoneOrder::OnlyFounder) && stale.stays_refused(LoneOrder::OnlyFounder));
-        assert!(!LoneList { is_file: false, ..stale }.stays_refused(LoneOrder::OnlyFounder));
     }
 
     #[test]

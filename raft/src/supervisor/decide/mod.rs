@@ -11,8 +11,8 @@
 //! | the member has | its rules | in short |
 //! |---|---|---|
 //! | an empty disk, and self-healing | `bootstrap` | It joins any cluster that answers. It bootstraps only after a stable list and silence. |
-//! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. With a file of one name, it first waits for silence. |
-//! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless it has restored by itself and a cluster has appeared. |
+//! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. With a list file, it first listens for calls. |
+//! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless an unlisted cluster calls, or it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
 //! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
@@ -77,7 +77,7 @@ pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
 pub(crate) use recovery_request::{
     AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, after_refused_bootstrap,
-    is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request,
+    is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request, stays_refused,
 };
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};
@@ -101,6 +101,8 @@ pub struct LifeCycle {
     /// The rounds in a row with that list, and without another member that is about to recover.
     rounds_waited: u32,
     has_seen_cluster: bool,
+    /// Whether that cluster has answered at a listed address, which explains its calls.
+    has_cluster_answered: bool,
     /// Before a recovery: whether another member was about to recover too, in any round.
     has_met_claimant: bool,
     /// With a backup: whether another member had a leader or was about to begin a cluster alone, in any round.
@@ -122,6 +124,7 @@ impl LifeCycle {
             list: List::new(),
             rounds_waited: 0,
             has_seen_cluster: false,
+            has_cluster_answered: false,
             has_met_claimant: false,
             is_opposed: false,
             met_members: BTreeSet::new(),
@@ -290,6 +293,21 @@ mod tests {
             let mut life_cycle = LifeCycle::new(StartOptions { founding, quiet_rounds: 0, ..options });
             let view = View { is_called: true, ..View::new(LocalState::Backup, list, Vec::new()) };
             assert_eq!(life_cycle.step(&view), expected);
+        }
+    }
+
+    #[test]
+    fn restored_members_do_not_bootstrap_together_if_an_unlisted_cluster_calls() {
+        let empty = ProbedPeer::new("b".to_owned(), NodeId(0), None);
+        let old_member = ProbedPeer { cluster: Some(7), ..empty.clone() };
+        for (peer_at_first, expected) in
+            [(empty.clone(), Step::Listen), (old_member, Step::Form { is_alone: false })]
+        {
+            let (options, list) = StartOptions::without_names(&["b".to_owned()]);
+            let mut life_cycle = LifeCycle::new(StartOptions { quiet_rounds: 1, ..options });
+            life_cycle.step(&View::new(LocalState::Backup, list.clone(), vec![peer_at_first]));
+            let called = View { is_called: true, ..View::new(LocalState::Backup, list, vec![empty.clone()]) };
+            assert_eq!(life_cycle.step(&called), expected);
         }
     }
 

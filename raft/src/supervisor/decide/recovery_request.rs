@@ -83,27 +83,40 @@ pub(crate) fn is_forced_to_bootstrap(
         && !is_bootstrap_given_up(marker)
 }
 
-/// A forced member with a backup does not begin beside its old cluster, and usually ends. systemd would repeat that start until the
-/// old cluster happens to be silent, so these refusals are counted too.
+/// A member with a backup does not begin beside its old cluster, and usually ends. systemd would repeat that start until the old cluster
+/// happens to be silent, so these refusals are counted too.
 pub(crate) fn after_refused_bootstrap(
     request: Option<RecoveryRequest>,
     marker: Option<RecoveryMarker>,
 ) -> RecoveryMarker {
-    if request != Some(RecoveryRequest::Forced) {
-        // The operator may still decide to force it.
-        return RecoveryMarker::Refused { times: 1 };
+    let times = REFUSALS_MAX.min(refusals_of(request, marker) + 1);
+    if request == Some(RecoveryRequest::Forced) {
+        RecoveryMarker::NotAlone { times }
+    } else {
+        RecoveryMarker::Refused { times }
     }
-    let before = match marker {
-        Some(RecoveryMarker::NotAlone { times }) => times,
-        _ => 0,
-    };
-    RecoveryMarker::NotAlone { times: REFUSALS_MAX.min(before + 1) }
 }
 
 /// Whether the flag is ignored after [such refusals](after_refused_bootstrap).
 pub(crate) fn is_bootstrap_given_up(marker: Option<RecoveryMarker>) -> bool {
     matches!(marker, Some(RecoveryMarker::NotAlone { times }) if times >= REFUSALS_MAX)
         && !mutant!("forced-restore-stays-armed")
+}
+
+/// Whether a restored member that would leave listed members out is refused without a probe. After so many refusals, silence proves
+/// nothing: the old cluster may only be restarting. The operator deletes the marker, or changes the flag.
+pub(crate) fn stays_refused(request: Option<RecoveryRequest>, marker: Option<RecoveryMarker>) -> bool {
+    refusals_of(request, marker) >= REFUSALS_MAX && !mutant!("refused-restore-stays-armed")
+}
+
+/// The refused bootstraps in a row that had this request. A person has decided anew if `--force-new-cluster` was set or removed since.
+fn refusals_of(request: Option<RecoveryRequest>, marker: Option<RecoveryMarker>) -> usize {
+    let is_forced = request == Some(RecoveryRequest::Forced);
+    match marker {
+        Some(RecoveryMarker::NotAlone { times }) if is_forced => times,
+        Some(RecoveryMarker::Refused { times }) if !is_forced => times,
+        _ => 0,
+    }
 }
 
 /// What follows a refusal.
@@ -164,6 +177,21 @@ mod tests {
         }
         assert_eq!(attempts, REFUSALS_MAX);
         assert!(!is_bootstrap_given_up(Some(after_refused_bootstrap(None, marker))), "a start without it");
+    }
+
+    #[test]
+    fn a_refused_restore_is_tried_a_few_times_until_the_operator_changes_the_flag() {
+        let forced = Some(RecoveryRequest::Forced);
+        for (request, other_request) in [(None, forced), (forced, None)] {
+            let mut marker = None;
+            let mut attempts = 0;
+            while attempts < 9 && !stays_refused(request, marker) {
+                attempts += 1;
+                marker = Some(after_refused_bootstrap(request, marker));
+            }
+            assert_eq!(attempts, REFUSALS_MAX);
+            assert!(!stays_refused(other_request, marker));
+        }
     }
 
     #[test]

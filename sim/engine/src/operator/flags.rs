@@ -13,11 +13,15 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
+/// What a restored member says once it has been refused too often.
+const GIVEN_UP: &str = "has found another cluster at its last starts";
+
 /// The true reasons for which a member without its data ends beside its cluster.
 const REFUSALS: &[&str] = &[
     "a cluster runs at",
     "or a cluster has called",
     "at the listed addresses a cluster works",
+    GIVEN_UP,
     "with another disk",
     "the cluster was formed without",
     "was removed from the cluster",
@@ -195,6 +199,9 @@ impl<S: Service> Operator<'_, S> {
 
     pub(super) async fn restore_beside_cluster(&mut self) -> Result<(), Failure> {
         self.save_backup().await?;
+        if S::HAS_FLAGS && self.size == 5 && Random::stream(self.context.seed, "a short file").chance(400) {
+            return self.restore_with_short_file().await;
+        }
         let order = self.shuffled();
         let (named, left_out) = order.split_at(self.size / 2);
         self.wipe(named);
@@ -214,8 +221,34 @@ impl<S: Service> Operator<'_, S> {
         self.pass_up_to(3 * SECOND).await?;
         self.expect_restore_refused(named).await?;
         self.expect_undisturbed(running)?;
+        if Random::stream(self.context.seed, "a silent cluster").chance(500) {
+            let has_given_up =
+                |pod: &usize| self.pods.last_exit(*pod).is_some_and(|it| it.contains(GIVEN_UP));
+            self.wait("a restore beside its cluster is refused", || named.iter().all(has_given_up)).await?;
+            // A supervisor still repeats the refused starts.
+            running.iter().for_each(|pod| self.pods.stop(*pod));
+            self.expect_no_cluster(named).await?;
+        }
         self.wipe(named);
         named.iter().for_each(|pod| self.pods.configure(*pod, |it| it.left_out.clear()));
+        self.turn_healing_on();
+        Ok(())
+    }
+
+    /// The list file of two restored members ends before the other three. Only the calls of those show that the cluster works.
+    async fn restore_with_short_file(&mut self) -> Result<(), Failure> {
+        let (restored, running) = ([0, 1], [2, 3, 4]);
+        self.wipe(&restored);
+        self.wait_for_leader(&running).await?;
+        let heals = self.random.chance(500);
+        for pod in restored {
+            self.pods.configure(pod, |it| (it.heals, it.has_list_file) = (heals, true));
+            self.pods.set_list(pod, pods::list(restored.len()));
+        }
+        self.expect_restore_refused(&restored).await?;
+        self.expect_undisturbed(&running)?;
+        self.wipe(&restored);
+        restored.iter().for_each(|pod| self.pods.set_list(*pod, pods::list(self.size)));
         self.turn_healing_on();
         Ok(())
     }
@@ -279,6 +312,10 @@ impl<S: Service> Operator<'_, S> {
     async fn expect_restore_refused(&self, pods: &[usize]) -> Result<(), Failure> {
         self.pods.allow_exits(REFUSALS);
         pods.iter().for_each(|pod| self.start_restored(*pod));
+        self.expect_no_cluster(pods).await
+    }
+
+    async fn expect_no_cluster(&self, pods: &[usize]) -> Result<(), Failure> {
         self.pass(PATIENCE_NS).await?;
         // A self-healing member may wait for the operator instead.
         let hangs = |pod| self.pods.last_exit(pod).is_none() && !self.pods.configure(pod, |it| it.heals);

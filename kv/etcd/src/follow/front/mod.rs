@@ -67,6 +67,13 @@ pub struct Front {
     notes: Mutex<Notes>,
 }
 
+/// The advice of a front that holds its clients because its source has a mark.
+const IF_MARKED: &str = "The cluster that has made that cut may have newer keys, so start its members. If it is gone for good, and the \
+                         source's keys are enough, revoke the source's lease whose id begins with 726b76";
+
+/// The same if its source does not answer.
+const IF_SILENT: &str = "If the source is gone for good, replace --front and --source by the front's URLs in --listen-client-urls";
+
 /// What a front has to tell the operator.
 #[derive(Default)]
 struct Notes {
@@ -334,11 +341,8 @@ impl Front {
         let notes = self.notes();
         let mut problems = Vec::new();
         if gate.is_unsure() {
-            problems.push(format!(
-                "does not know which side takes writes: {}. If the source is gone for good, replace --front and --source by the \
-                 front's URLs in --listen-client-urls",
-                notes.why_unsure
-            ));
+            let advice = if gate.clearance == Clearance::Denied { IF_MARKED } else { IF_SILENT };
+            problems.push(format!("does not know which side takes writes: {}. {advice}", notes.why_unsure));
         }
         if let Some((_, connections_max)) = notes.full.filter(|(at, _)| now.since(*at) < FULL_REPORTED_FOR) {
             problems.push(full(connections_max));
