@@ -69,6 +69,8 @@ pub(crate) struct EtcdSettings {
     pub(crate) config_file: Option<PathBuf>,
     /// All that are set, by any of the three ways. Paths are absolute, and those of this machine.
     pub(crate) flags: Flags,
+    /// The keys in its file that raftkv does not know.
+    unknown_keys: Vec<String>,
 }
 
 impl EtcdSettings {
@@ -110,8 +112,9 @@ impl EtcdSettings {
         };
         let mut flags = launch.flags();
         let config_file = flags.get("config-file").map(|path| on_this_machine(path));
+        let mut unknown_keys = Vec::new();
         if let Some(path) = &config_file {
-            flags = flags_in_file(path, &read_text(path)?)?;
+            (flags, unknown_keys) = parse_file(path, &read_text(path)?)?;
         }
         let name = flags.entry("name".to_owned()).or_insert_with(|| "default".to_owned()).clone();
         flags.entry("data-dir".to_owned()).or_insert_with(|| format!("{name}.etcd"));
@@ -128,7 +131,7 @@ impl EtcdSettings {
                 *value = value.split(',').map(option).collect::<Vec<_>>().join(",");
             }
         }
-        Ok(Self { origin, launch, config_file, flags })
+        Ok(Self { origin, launch, config_file, flags, unknown_keys })
     }
 
     pub(crate) fn get(&self, flag: &str) -> Option<&str> {
@@ -186,7 +189,9 @@ impl EtcdSettings {
             Some(Effect::None(reason)) => Some(format!("--{flag} is left out: {reason}")),
             None => Some(format!("--{flag} is left out: raftkv does not know it")),
         };
-        self.flags.keys().filter_map(explain).collect()
+        let explain_key =
+            |key: &String| format!("{key:?} in etcd's file is left out: raftkv does not know it");
+        self.flags.keys().filter_map(explain).chain(self.unknown_keys.iter().map(explain_key)).collect()
     }
 }
 
@@ -222,8 +227,14 @@ fn parse_flags(words: &[String]) -> Flags {
 
 /// The flags in `text`, the content of a configuration file of etcd.
 pub(crate) fn flags_in_file(path: &Path, text: &str) -> Result<Flags, SettingsError> {
-    let file = flags_of_file(text, &serve_command());
-    Ok(parse_flags(&file.map_err(|reason| SettingsError::Malformed { path: path.to_owned(), reason })?.flags))
+    parse_file(path, text).map(|(flags, _)| flags)
+}
+
+/// The same, and the keys that are no flags.
+fn parse_file(path: &Path, text: &str) -> Result<(Flags, Vec<String>), SettingsError> {
+    let file = flags_of_file(text, &serve_command())
+        .map_err(|reason| SettingsError::Malformed { path: path.to_owned(), reason })?;
+    Ok((parse_flags(&file.flags), file.unknown_keys))
 }
 
 pub(crate) fn as_arguments(flags: &Flags) -> Vec<String> {
@@ -284,7 +295,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(
             dir.path().join("etcd.yml"),
-            "name: b\nclient-transport-security:\n  crl-file: /crl\n",
+            "name: b\nnew-limit: 1\nclient-transport-security:\n  crl-file: /crl\n",
         )
         .unwrap();
         let found =
@@ -293,5 +304,6 @@ mod tests {
             ["name", "client-crl-file", "max-txn-ops"].map(|flag| found.get(flag)),
             [Some("b"), Some("/crl"), None]
         );
+        assert!(found.without_effect().iter().any(|note| note.contains("new-limit")));
     }
 }
