@@ -157,9 +157,10 @@ pub(super) fn removals_name_a_replacement(name: &str, text: &str) -> Vec<String>
     const CALLS: [&str; 5] =
         ["remove_file", "remove_large_file", "remove_dir", "remove_dir_all", "remove_tree"];
     const PRODUCT: [&str; 4] = ["raft/src/", "kv/src/", "kv/etcd/src/", "bins/src/"];
-    // The disk itself, and code that never sees a data directory.
-    const EXEMPT: [&str; 4] = [
+    // The disks themselves, and code that never sees a data directory.
+    const EXEMPT: [&str; 5] = [
         "raft/src/disk/",
+        "bins/src/serve/follow/guest_disk.rs",
         "raft/src/datadir/remove.rs",
         "bins/src/net/unix.rs",
         "bins/src/commands/snapshot/part.rs",

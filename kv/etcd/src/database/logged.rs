@@ -235,6 +235,20 @@ fn has_nested_transaction(operation: &Operation) -> bool {
     txn.success.iter().chain(&txn.failure).any(|step| matches!(step, TxnOperation::Txn(_)))
 }
 
+/// The operations that raise the alarms of the database again. An alarm decides whether etcd has refused a later entry.
+fn raised_alarms(import: &Import) -> Result<Vec<Operation>, BackupError> {
+    let mut operations = Vec::new();
+    for alarm in import.read("alarm", |pair| pb::AlarmMember::decode(pair.key).ok())? {
+        let alarm = alarm?;
+        if alarm.alarm() == pb::AlarmType::Corrupt {
+            let why = "etcd has the alarm CORRUPT, so its members differ; choose one, and clear the alarm";
+            return Err(unusable(import.path(), why.to_owned()));
+        }
+        operations.push(Operation::SetAlarm { member: alarm.member_id, is_on: true });
+    }
+    Ok(operations)
+}
+
 /// Brings the survey's state up to the end of the log. Returns the new versions.
 pub(super) fn replay(
     import: &Import,
@@ -243,17 +257,8 @@ pub(super) fn replay(
     (disk, scratch): (&SharedDisk, &Path),
 ) -> Result<Vec<Version>, BackupError> {
     let failed = |why: String| unusable(import.path(), why);
-    let (mut requests, mut needed) = (Vec::new(), Needed::default());
-    for alarm in import.read("alarm", |pair| pb::AlarmMember::decode(pair.key).ok())? {
-        let alarm = alarm?;
-        if alarm.alarm() == pb::AlarmType::Corrupt {
-            return Err(failed(
-                "etcd has the alarm CORRUPT, so its members differ; choose one, and clear the alarm"
-                    .to_owned(),
-            ));
-        }
-        requests.push((0, None, Operation::SetAlarm { member: alarm.member_id, is_on: true }));
-    }
+    let mut needed = Needed::default();
+    let mut requests: Vec<_> = raised_alarms(import)?.into_iter().map(|alarm| (0, None, alarm)).collect();
     let unlike_etcd = |index: u64, why: &dyn Display| {
         failed(format!(
             "raftkv cannot carry out entry {index} of the log as etcd does: {why}. Start etcd once, and stop it; its database then \
