@@ -85,9 +85,12 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
         // The segments that were cut off its log, or its other files, may have the only copy of these entries.
         return Ok(false);
     }
-    if member.applied().any(|entry| entry > log.last()) {
-        // Its state is ahead of its log.
-        return Ok(false);
+    if let Some(ahead) = member.applied().filter(|entry| *entry > log.last()).max() {
+        // Its state is ahead of its log. If no witness shows a loss, it has only crashed while it installed a snapshot of another member.
+        let was_installing = member.lost().is_none() && !crate::mutant!("installing-member-halts");
+        if !was_installing || ahead > kept {
+            return Ok(false);
+        }
     }
     if log.last() <= kept {
         // Ids compare by term, then by index. So the kept log could have had this member's vote, and has all that it has committed

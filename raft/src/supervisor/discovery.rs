@@ -7,18 +7,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::announcement::Announcement;
-use super::decide::{Bootstrap, Kind, LocalState, Phase, Role, Step, View};
+use super::decide::{self, Bootstrap, Kind, LocalState, Phase, Role, Step, View};
 use super::error::{HealingError, ListError, StartFailure};
-use super::{CLOSE_PAUSE, PANICKED, PAUSE, Supervisor, quarantine};
+use super::waiting_log::{CALLED_BY_UNLISTED, WaitingLog};
+use super::{CLOSE_PAUSE, PANICKED, PAUSE, Supervisor, at, quarantine};
 use crate::blocking::run_on;
-use crate::clock::{self, BoxFuture, Monotonic};
+use crate::clock::{self, BoxFuture};
 use crate::core::{Member, SplitMix64};
+use crate::datadir::RecoveryMarker;
 use crate::formation::{FormationError, NO_ID, ProbeResponder, Recognition};
 use crate::identity::{self, Identity, IdentityError};
 use crate::node::{NodeOptions, StartError};
-
-/// The time between two log lines while the node waits.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many starts in a row may find a port in use. The start before may not have closed it yet.
 const LISTEN_FAILURES_MAX: u32 = 4;
@@ -47,8 +46,12 @@ impl Supervisor {
             // Data without an identity is no empty disk. The node would ask for a new id, and the cluster would give up its member.
             self.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
         }
-        let mut discovery =
-            Discovery { supervisor: self, listen: &options.listen, logged: None, has_list: false };
+        let mut discovery = Discovery {
+            supervisor: self,
+            listen: &options.listen,
+            logged: WaitingLog::default(),
+            has_list: false,
+        };
         let mut listen_failures = 0;
         let mut was_backup_refused = false;
         loop {
@@ -71,7 +74,10 @@ impl Supervisor {
                     PAUSE
                 }
                 // With a backup, it looks only once more: the cluster may have begun with the same one.
-                Some(error) if role.kind == Kind::Restored && was_backup_refused => return Err(error),
+                Some(error) if role.kind == Kind::Restored && was_backup_refused => {
+                    self.count_refused_restore().await?;
+                    return Err(error);
+                }
                 Some(error) if error.start_error().is_some_and(is_wrong_role) => {
                     was_backup_refused = role.kind == Kind::Restored;
                     tracing::debug!(%error, "this node looks for its cluster again");
@@ -81,6 +87,21 @@ impl Supervisor {
             };
             clock::sleep(&*self.clock, pause).await;
         }
+    }
+
+    /// A member that would begin alone beside a silent cluster must remember this one, because a supervisor repeats its start.
+    async fn count_refused_restore(&self) -> Result<(), StartError> {
+        if self.life_cycle().options.founding != Bootstrap::AloneIfUnopposed {
+            return Ok(());
+        }
+        // The node that has failed releases the directory.
+        clock::sleep(&*self.clock, PAUSE).await;
+        self.on_disk(|disk, dir| {
+            let marker = RecoveryMarker::load(disk, dir).map_err(at(dir))?;
+            RecoveryMarker::store(Some(decide::after_refused_bootstrap(None, marker)), disk, dir)
+                .map_err(at(dir))
+        })
+        .await
     }
 
     fn options_for(&self, role: &Role, mut options: NodeOptions) -> NodeOptions {
@@ -113,7 +134,7 @@ const fn is_wrong_role(error: &StartError) -> bool {
 struct Discovery<'a> {
     supervisor: &'a Supervisor,
     listen: &'a str,
-    logged: Option<(String, Monotonic)>,
+    logged: WaitingLog,
     /// Whether the list has named this node. After that, a list that does not may be half-written.
     has_list: bool,
 }
@@ -135,7 +156,9 @@ impl Discovery<'_> {
                     continue;
                 }
                 supervisor.change_files(&step).await?;
-                if let Some(role) = self.role(&step, &view).await? {
+                let awaits_founders = step == Step::Form { is_alone: false }
+                    && !decide::are_founders_present(view.list.len() - 1, &view.sights, &view.rejections);
+                if !awaits_founders && let Some(role) = self.role(&step, &view).await? {
                     supervisor.set_voter_target(&step, &view).await?;
                     if let Some(responder) = responder {
                         responder.close(&*supervisor.clock).await;
@@ -366,10 +389,9 @@ impl Discovery<'_> {
                  restore that backup on all members and remove --restore",
                 peer.address
             ),
-            _ if view.is_called && view.sights.iter().all(|it| it.cluster.is_none()) => String::from(
-                "a cluster has called this node, but answers at no listed address. Complete the list; or stop the members of that cluster, \
-                 and restart this node",
-            ),
+            _ if view.is_called && view.sights.iter().all(|it| it.cluster.is_none()) => {
+                CALLED_BY_UNLISTED.to_owned()
+            }
             _ if view.list.len() == 1 => String::from(
                 "waiting a few seconds before a cluster of one is formed, in case the list is incomplete",
             ),
@@ -395,10 +417,6 @@ impl Discovery<'_> {
 
     /// A line is repeated only now and then.
     fn log(&mut self, line: &str) {
-        let now = self.supervisor.clock.now();
-        if self.logged.as_ref().is_none_or(|(last, at)| last != line || now >= *at + LOG_INTERVAL) {
-            self.logged = Some((line.to_owned(), now));
-            tracing::info!("{line}");
-        }
+        self.logged.write(self.supervisor.clock.now(), line);
     }
 }

@@ -184,8 +184,7 @@ pub enum PrepareError {
     Unidentified(Objection),
     /// Its list may be half-written, and it would bootstrap a cluster of too few members.
     #[error(
-        "--initial-cluster-file may be incomplete: it has changed since the start, or a cluster has called that answers at no listed \
-         address. So this node forms no new cluster. Start it again when the file is complete, or that cluster is stopped"
+        "--initial-cluster-file has changed since the start, and may have been incomplete. So this node forms no new cluster. Start it again"
     )]
     PartialList,
     /// It would be one of two clusters at the listed addresses.

@@ -15,6 +15,7 @@ use super::decide::{self, DiskState, ManualStart, NO_ID, Stage};
 use super::error::PrepareError;
 use super::growth::LONE_LIST_PATIENCE;
 use super::intent::ReadMemberList;
+use super::waiting_log::{CALLED_BY_UNLISTED, WaitingLog};
 use crate::blocking::run_on;
 use crate::core::{Member, NodeId};
 use crate::formation::{ProbeResponder, Prober};
@@ -56,45 +57,77 @@ pub(super) async fn settle(
             if let Some(address) = find_cluster(&own.address, &others, environment).await {
                 return Err(PrepareError::ClusterExists { address });
             }
-            if list_file.is_some() && !crate::mutant!("founders-ignore-calls") {
-                expect_silence(supervisor, None, &options.listen, own, CALL_PATIENCE).await?;
+            if let Some(read_list) = list_file {
+                await_silence(supervisor, &read_list, &options.listen, own, &others).await?;
             }
         }
         ManualStart::BootstrapAfterSilence => {
-            tracing::info!(
-                "the list names only this member, which bootstraps unless that changes or a cluster calls"
-            );
-            expect_silence(supervisor, list_file.as_ref(), &options.listen, own, LONE_LIST_PATIENCE).await?;
+            if let Some(read_list) = list_file {
+                await_silence(supervisor, &read_list, &options.listen, own, &others).await?;
+            }
         }
         ManualStart::AsConfigured => {}
     }
     Ok(())
 }
 
-/// Fails if a cluster calls within `patience`, or if the `lone_list` gets further names.
-async fn expect_silence(
+/// Listens for calls until the `others` are there too. Fails if the list turns out to have been incomplete.
+///
+/// After a call, it waits for another list, and does not end: a supervisor would repeat the start until the caller happens to be silent.
+async fn await_silence(
     supervisor: &Supervisor,
-    lone_list: Option<&ReadMemberList>,
+    read_list: &ReadMemberList,
     listen: &str,
     own: Member,
-    patience: Duration,
+    others: &[String],
 ) -> Result<(), PrepareError> {
     let identity = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
     let responder = ProbeResponder::begin(&supervisor.prober, listen, identity, own.context)
         .await
         .map_err(|source| StartError::Listen { address: listen.to_owned(), source })?;
-    let deadline = supervisor.clock.now() + patience;
-    let mut is_complete = true;
-    while is_complete && supervisor.clock.now() < deadline {
+    let read = async || {
+        let read_list = Arc::clone(read_list);
+        run_on(&*supervisor.worker, move || read_list()).await.and_then(Result::ok)
+    };
+    let first_list = read().await;
+    let quiet_at =
+        supervisor.clock.now() + if others.is_empty() { LONE_LIST_PATIENCE } else { CALL_PATIENCE };
+    let mut log = WaitingLog::default();
+    let result = loop {
         clock::sleep(&*supervisor.clock, PAUSE).await;
-        if let Some(read_list) = lone_list.cloned() {
-            let list = run_on(&*supervisor.worker, move || read_list()).await;
-            is_complete = matches!(list, Some(Ok(list)) if list.len() == 1);
+        let round = supervisor.prober.probe_all(others).await;
+        let peers = round.peers();
+        let list = read().await;
+        let is_called = responder.is_called() && !crate::mutant!("founders-ignore-calls");
+        let has_grown = others.is_empty() && list.as_ref().is_none_or(|list| list.len() != 1);
+        if has_grown || (is_called && list != first_list) {
+            break Err(PrepareError::PartialList);
         }
-        is_complete &= !responder.is_called();
-    }
+        if peers.iter().any(|peer| peer.cluster.is_some()) {
+            // It gives this member its place, or refuses it.
+            break Ok(());
+        }
+        let now = supervisor.clock.now();
+        if is_called {
+            log.write(now, CALLED_BY_UNLISTED);
+        } else if now >= quiet_at && decide::are_founders_present(others.len(), &peers, &round.rejections) {
+            break Ok(());
+        } else if others.is_empty() {
+            log.write(
+                now,
+                "the list names only this member, which bootstraps unless that changes or a cluster calls",
+            );
+        } else {
+            let is_silent = |address: &&String| peers.iter().all(|peer| peer.address != **address);
+            let silent: Vec<&String> = others.iter().filter(is_silent).collect();
+            log.write(
+                now,
+                &format!("waiting for the other members before a cluster is formed; silent: {silent:?}"),
+            );
+        }
+    };
     responder.close(&*supervisor.clock).await;
-    if is_complete { Ok(()) } else { Err(PrepareError::PartialList) }
+    result
 }
 
 /// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.

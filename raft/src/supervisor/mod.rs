@@ -53,6 +53,7 @@ mod recover;
 mod run;
 mod space_wait;
 mod twins;
+mod waiting_log;
 
 use std::io;
 use std::path::Path;

@@ -171,7 +171,12 @@ async fn check_founders(
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
     let has_left_out = !intent.left_out.addresses.is_empty();
-    let leaves_members_out = order == Some(LoneOrder::OnlyFounder) || has_left_out;
+    let is_restored_alone = matches!(
+        intent.members,
+        Members::SelfHealing(SelfHealing { bootstrap: BootstrapIntent::RestoredAlone, .. })
+    );
+    let leaves_members_out =
+        order == Some(LoneOrder::OnlyFounder) || has_left_out || (is_restored_alone && disk.has_backup);
     if leaves_members_out && found.stays_refused(intent.recover) {
         return Err(PrepareError::GivenUp { path: options.data_dir.join(FORCED) });
     }

@@ -143,9 +143,12 @@ impl Recoverer {
         show: impl Fn(&dyn PreparedRecovery),
     ) -> Result<bool, PrepareError> {
         let cluster = found.cluster();
-        let Inspection { mut is_recovered, member, marker, .. } = found;
+        let Inspection { mut is_recovered, member, marker, state, .. } = found;
         let Some(request) = request else {
-            return self.change_marker(marker, None).await.map(|()| is_recovered);
+            return self
+                .change_marker(marker, decide::marker_without_request(state, marker))
+                .await
+                .map(|()| is_recovered);
         };
         let flag = if request == RecoveryRequest::Forced { "--force-new-cluster" } else { "--recover" };
         let mut next_marker = Some(RecoveryMarker::Seen(request));
@@ -331,7 +334,7 @@ impl Recoverer {
         Ok(is_alone)
     }
 
-    /// Records that a restored member was refused beside a cluster. The first start that passes without the `request` removes the marker.
+    /// Records that a restored member was refused beside a cluster.
     pub(super) async fn record_refusal(
         &self,
         found: &mut Inspection,

@@ -6,7 +6,7 @@
 //! A cluster *calls* when one of its members tries to reach a member at this node's address.
 
 use super::split_brain::by_cluster;
-use super::{Bootstrap, LifeCycle, ProbedPeer, Step, View, Waiting};
+use super::{Bootstrap, LifeCycle, ProbedPeer, Rejections, Step, View, Waiting};
 use crate::mutant;
 
 /// How many times as long an empty member waits if the list names only itself.
@@ -145,6 +145,14 @@ impl LifeCycle {
             Bootstrap::WithAll | Bootstrap::Never => false,
         }
     }
+}
+
+/// Whether the founders of a cluster can begin to form it: all `others` answer, or a cluster does, which then decides. Until then, each
+/// keeps listening for calls. A node that forms a cluster does not, and the old one may return while it waits for a late founder.
+pub(crate) fn are_founders_present(others: usize, peers: &[ProbedPeer], rejections: &Rejections) -> bool {
+    peers.len() + rejections.len() >= others
+        || peers.iter().any(|peer| peer.cluster.is_some())
+        || mutant!("waiting-founder-deaf")
 }
 
 /// A cluster calls, and none answers at a listed address. Nothing says whether that cluster works.

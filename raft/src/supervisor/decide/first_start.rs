@@ -271,30 +271,27 @@ pub(crate) enum ManualStart {
     /// It waits until a listed member knows its address, and joins with the id that it has there. With a restored backup, its
     /// node then refuses to start.
     Join,
-    /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. A list file may lack that
-    /// cluster's members, so then a call refuses it too. Otherwise it bootstraps.
+    /// It is refused if a cluster answers: its disk was lost, and the flags are still those of the first day. Otherwise it bootstraps,
+    /// with a list file after silence.
     BootstrapUnlessClusterAnswers,
-    /// Its file names only itself, and may be half-written. It bootstraps only if that stays so, and no cluster calls.
+    /// Its list file may be half-written or stale, and lack the members of a cluster that works. So it bootstraps only if no cluster calls.
     BootstrapAfterSilence,
     /// It starts with the id in its options.
     AsConfigured,
 }
 
-/// `joins`: the operator says that the cluster exists. `has_lone_file`: only a file of one name says that it is alone.
+/// `joins`: the operator says that the cluster exists. `has_list_file`: its list comes from a file.
 pub(crate) fn manual_start(
     disk: DiskState,
     joins: bool,
     has_others: bool,
-    has_lone_file: bool,
+    has_list_file: bool,
 ) -> ManualStart {
     match disk.stage {
         Stage::Admitted { .. } | Stage::HasRun => ManualStart::AsConfigured,
         _ if joins && !mutant!("joiner-keeps-listed-id") => ManualStart::Join,
         Stage::Blank if has_others && !joins => ManualStart::BootstrapUnlessClusterAnswers,
-        // An earlier start may have waited with the whole list.
-        Stage::Blank | Stage::Announced
-            if has_lone_file && !has_others && !mutant!("manual-believes-list") =>
-        {
+        Stage::Blank | Stage::Announced if has_list_file && !mutant!("manual-believes-list") => {
             ManualStart::BootstrapAfterSilence
         }
         Stage::Blank | Stage::Announced => ManualStart::AsConfigured,

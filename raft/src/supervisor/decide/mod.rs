@@ -65,6 +65,7 @@ mod write_pause;
 use std::collections::BTreeSet;
 
 use crate::core::NodeId;
+pub(crate) use bootstrap::are_founders_present;
 pub use first_start::{
     BackupOrigin, BootstrapIntent, DeadEnd, has_begun_alone, is_restore_outdated, may_start_without_list,
 };
@@ -77,7 +78,8 @@ pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
 pub(crate) use recovery_request::{
     AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, after_refused_bootstrap,
-    is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request, stays_refused,
+    is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request, marker_without_request,
+    stays_refused,
 };
 pub use role::NO_ID;
 pub(crate) use role::{Kind, Role};

@@ -3,6 +3,7 @@
 //! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
 //! the next restart. Here a request acts once: a marker says that the last start had it, and a start without it removes the marker.
 
+use super::first_start::DiskState;
 use super::view::is_or_succeeds;
 use crate::core::NodeId;
 use crate::datadir::{RecoveryMarker, RecoveryRequest};
@@ -107,6 +108,18 @@ pub(crate) fn is_bootstrap_given_up(marker: Option<RecoveryMarker>) -> bool {
 /// nothing: the old cluster may only be restarting. The operator deletes the marker, or changes the flag.
 pub(crate) fn stays_refused(request: Option<RecoveryRequest>, marker: Option<RecoveryMarker>) -> bool {
     refusals_of(request, marker) >= REFUSALS_MAX && !mutant!("refused-restore-stays-armed")
+}
+
+/// A start without a request removes the marker. But a restored member keeps its refusals until it is in a cluster, because a later stage of
+/// this start may add one.
+pub(crate) fn marker_without_request(
+    disk: DiskState,
+    marker: Option<RecoveryMarker>,
+) -> Option<RecoveryMarker> {
+    match marker {
+        Some(RecoveryMarker::Refused { .. }) if disk.has_backup && !disk.is_member() => marker,
+        _ => None,
+    }
 }
 
 /// The refused bootstraps in a row that had this request. A person has decided anew if `--force-new-cluster` was set or removed since.

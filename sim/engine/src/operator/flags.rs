@@ -19,7 +19,7 @@ const GIVEN_UP: &str = "has found another cluster at its last starts";
 /// The true reasons for which a member without its data ends beside its cluster.
 const REFUSALS: &[&str] = &[
     "a cluster runs at",
-    "or a cluster has called",
+    "has changed since the start",
     "at the listed addresses a cluster works",
     GIVEN_UP,
     "with another disk",
@@ -39,12 +39,18 @@ impl<S: Service> Operator<'_, S> {
         let Some(former) = self.pods.raft(pod).map(|raft| raft.id()) else { unreachable!("all pods vote") };
         self.wipe(&[pod]);
         let had_list_file = self.pods.configure(pod, |it| it.has_list_file);
-        if S::HAS_FLAGS && Random::stream(self.context.seed, "a half-written file").chance(300) {
+        let is_half_written =
+            S::HAS_FLAGS && Random::stream(self.context.seed, "a half-written file").chance(300);
+        if is_half_written {
             self.pods.configure(pod, |it| it.has_list_file = true);
             self.pods.set_list(pod, pods::list_of_only(pod));
         }
         self.pods.allow_exits(REFUSALS);
         self.pods.start(pod);
+        if is_half_written {
+            self.pass(2 * PATIENCE_NS).await?;
+            self.pods.set_list(pod, pods::list(self.size));
+        }
         self.wait("an empty member does not bootstrap beside its cluster", || {
             self.pods.last_exit(pod).is_some()
         })
@@ -245,8 +251,24 @@ impl<S: Service> Operator<'_, S> {
             self.pods.configure(pod, |it| (it.heals, it.has_list_file) = (heals, true));
             self.pods.set_list(pod, pods::list(restored.len()));
         }
-        self.expect_restore_refused(&restored).await?;
-        self.expect_undisturbed(&running)?;
+        // The cluster may be down at the first start, or for a while after it.
+        let is_down_at_first = self.random.chance(500);
+        if is_down_at_first {
+            running.iter().for_each(|pod| self.pods.stop(*pod));
+        }
+        self.start_restored(restored[0]);
+        self.pass(PATIENCE_NS / 2).await?;
+        running.iter().for_each(|pod| self.pods.start(*pod));
+        self.wait_for_leader(&running).await?;
+        self.pass(PATIENCE_NS).await?;
+        if !is_down_at_first {
+            running.iter().for_each(|pod| self.pods.stop(*pod));
+        }
+        self.start_restored(restored[1]);
+        self.pass(PATIENCE_NS).await?;
+        if restored.iter().any(|pod| self.pods.cluster(*pod).is_some()) {
+            return Err(Failure::new("a restore beside its cluster is refused", self.describe()));
+        }
         self.wipe(&restored);
         restored.iter().for_each(|pod| self.pods.set_list(*pod, pods::list(self.size)));
         self.turn_healing_on();
