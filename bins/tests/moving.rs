@@ -223,6 +223,12 @@ fn a_copy_that_cannot_log_in_refuses_strangers() {
     let read = || copy.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).body;
     run(eventually("the copy refuses", || ready(read().contains("user name is empty"))));
     wait_for(&copy, "status", "--source-user");
+
+    let empty_copy = Single::started(&[&source(&first)]);
+    let learner = format!(r#"{{"peerURLs": ["http://{}"], "isLearner": true}}"#, empty_copy.spare);
+    let refusal = "until this cluster has the users of its source";
+    assert!(empty_copy.post("cluster/member/add", "", &learner).body.contains(refusal));
+    expect(&empty_copy, &format!("member add 2={0},{0} --learner --wait 0", empty_copy.spare), 2, refusal);
 }
 
 #[test]

@@ -104,7 +104,7 @@ pub(crate) struct SwitchArgs {
 pub(crate) struct CutArgs {
     #[command(subcommand)]
     pub(crate) command: Option<CutCommand>,
-    /// Do not check that each address that the source advertises leads to a front of this cluster; implies --accept-differences
+    /// Do not check that each address that the source advertises leads to a front of this cluster. A client that stays at the source loses its leases. Implies --accept-differences
     #[arg(long)]
     pub(crate) skip_address_check: bool,
     /// Go on although this cluster has other certificates, rights or limits than the source

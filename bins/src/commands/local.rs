@@ -111,11 +111,11 @@ fn cut_commands(base_port: u16) -> String {
     let fronts: Vec<String> = (1..=NODES).map(|id| front_address(base_port, id)).collect();
     format!(
         "export ETCDCTL_ENDPOINTS={}\n\
-         These fronts lead to etcd until the cut, and to raftkv afterwards. Let all clients use them: a write at etcd's own address \
-         ends the way back.\n\
+         These fronts lead to etcd until the cut, and to raftkv afterwards. Let all clients use them before you cut: afterwards, a write at \
+         etcd's own address ends the way back, and a lease that is renewed only there expires.\n\
          raftkv status                      # which side takes writes\n\
          raftkv cut --skip-address-check    # switch to raftkv\n\
-         raftkv cut back                    # return to etcd, with every write",
+         raftkv cut back                    # return to etcd, with every write; do that before you stop this cluster",
         fronts.join(",")
     )
 }

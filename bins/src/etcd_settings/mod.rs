@@ -46,7 +46,7 @@ fn join(ids: &[u32]) -> String {
 pub(crate) struct Launch {
     /// The program, and its arguments.
     pub(crate) command: Vec<String>,
-    /// Only those that begin with `ETCD_` count.
+    /// Those that begin with `ETCD_` are flags. Those of Go's runtime, such as `GOMEMLIMIT`, only go to etcd's next start.
     pub(crate) variables: BTreeMap<String, String>,
     /// The working directory.
     pub(crate) dir: PathBuf,

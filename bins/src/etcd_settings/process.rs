@@ -12,15 +12,22 @@ fn texts(pid: u32, name: &str) -> Result<Vec<String>, SettingsError> {
 
 /// Only the process's own user and root may read its variables.
 pub(super) fn read(pid: u32) -> Result<Launch, SettingsError> {
-    let command = texts(pid, "cmdline")?;
+    let mut command = texts(pid, "cmdline")?;
     if !is_etcd(&command) {
         return Err(SettingsError::OtherProgram(
             format!("process {pid}"),
             command.into_iter().next().unwrap_or_default(),
         ));
     }
+    // The operator's `PATH` may lead to another etcd.
+    if let Some(name) = command.first_mut().filter(|name| !name.contains('/'))
+        && let Ok(program) = std::fs::canonicalize(format!("/proc/{pid}/exe"))
+    {
+        *name = program.display().to_string();
+    }
     let variables = texts(pid, "environ")?;
-    let variables = variables.iter().filter(|it| it.starts_with("ETCD_")).filter_map(|it| it.split_once('='));
+    let is_setting = |variable: &&String| ["ETCD_", "GO"].iter().any(|prefix| variable.starts_with(prefix));
+    let variables = variables.iter().filter(is_setting).filter_map(|it| it.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let path = PathBuf::from(format!("/proc/{pid}/cwd"));
     let dir = std::fs::read_link(&path).map_err(|source| SettingsError::Read { path, source })?;

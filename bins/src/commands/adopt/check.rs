@@ -9,6 +9,7 @@ use etcd::proto::raftkvpb::front_report::Mode;
 use raft::clock::{Clock, RealClock, sleep};
 use serde_json::json;
 
+use super::obstacles::silent_members;
 use crate::cli::{GlobalArgs, SourceArgs};
 use crate::commands::{fronts, yes_if};
 use crate::config::{NodeConfig, read_text, split_url};
@@ -59,7 +60,8 @@ async fn check_once(source_args: &SourceArgs, config: &NodeConfig) -> Result<(),
         let args = SourceArgs { source: vec![url.clone()], ..source_args.clone() };
         through_front = through_front.and(inspect(&args).await.map(drop));
     }
-    expect_passing_front(source_args, config).await.and(through_front)
+    expect_passing_front(source_args, config).await.and(through_front)?;
+    silent_members(&status).await.first().map_or(Ok(()), |silent| Err(silent.to_string()))
 }
 
 /// Succeeds after a linearizable read.

@@ -2,9 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use etcd::internal::{Inspection, SourceStatus};
+use futures_util::future::join_all;
 use raft::blocking::{Blocking, RealBlocking};
+use raft::clock::{RealClock, timeout};
 use raft::disk::{Disk, RealDisk, SharedDisk};
+use raft::net::{Net, RealNet};
 
 use super::access::Access;
 use super::plan::{Plan, release};
@@ -18,6 +23,7 @@ use crate::source;
 const COPIES: u64 = 3;
 /// What it leaves free besides, for itself and for etcd.
 const RESERVE_BYTES: u64 = 512 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Obstacle {
@@ -40,6 +46,19 @@ pub(super) enum Obstacle {
          Otherwise the cut cannot tell that no client passes by the fronts; let etcd advertise its own addresses first"
     )]
     OtherPortAdvertised(String),
+    #[error(
+        "etcd runs with --force-new-cluster, so its restart in the move would remove all other members; restart it without that flag first"
+    )]
+    Forced,
+    #[error(
+        "etcd's member {0:?} does not answer at its address for peers, so etcd may lose its majority when a member restarts; start or remove it first"
+    )]
+    SilentMember(String),
+    #[error(
+        "etcd has the mark of an earlier cut, so it may lack writes, and a front would hold its clients. If that cluster of raftkv is gone for good, \
+         run `etcdctl lease revoke {0:016x}` first"
+    )]
+    Marked(u64),
     #[error("etcd {0} is no release from 3.4 to 3.7")]
     Release(String),
     #[error("etcd has the alarm {0}; clear it first")]
@@ -76,6 +95,7 @@ pub(super) fn in_settings(etcd: &EtcdSettings) -> Vec<Obstacle> {
     let with_tls = urls.iter().filter(|url| url.starts_with("https")).count();
     obstacles.extend((with_tls > 0 && with_tls < urls.len()).then_some(Obstacle::MixedSchemes));
     obstacles.extend(etcd.get("listen-client-http-urls").map(|_| Obstacle::SeparateHttpPort));
+    obstacles.extend(etcd.is_on("force-new-cluster").then_some(Obstacle::Forced));
     let makes_certificate = with_tls > 0 && etcd.is_on("auto-tls") && etcd.get("cert-file").is_none();
     obstacles.extend(makes_certificate.then_some(Obstacle::AutoTls));
     let port = |url: &str| url.rsplit(':').next().map(str::to_owned);
@@ -113,6 +133,28 @@ pub(super) fn in_plan(plan: &Plan, access: &Access) -> Vec<Obstacle> {
         obstacles.push(Obstacle::LittleDisk { dir: dir.to_owned(), free, needed });
     }
     obstacles
+}
+
+/// Those that would make etcd's restart behind a front an outage.
+pub(super) async fn in_cluster(access: &Access) -> Result<Vec<Obstacle>, Failure> {
+    let source = source::connect(&access.args)?;
+    let mark = async { Inspection::of(&source).await?.mark().await }.await;
+    let mark = mark.map_err(|problem| Failure::NotDone(problem.to_string()))?;
+    Ok(silent_members(&access.status).await.into_iter().chain(mark.map(Obstacle::Marked)).collect())
+}
+
+/// The other members that take no connection. Their ports for peers are those that this machine is sure to reach.
+pub(super) async fn silent_members(status: &SourceStatus) -> Vec<Obstacle> {
+    let mut silent = Vec::new();
+    for member in status.members.iter().filter(|member| member.id != status.member) {
+        let urls = member.peer_ur_ls.iter().filter(|url| url.starts_with("http"));
+        let connects = |url| timeout(&RealClock, CONNECT_TIMEOUT, RealNet.connect(split_url(url).1));
+        let connections = join_all(urls.map(|url| connects(url.as_str()))).await;
+        if !connections.is_empty() && !connections.iter().any(|it| matches!(it, Ok(Ok(_)))) {
+            silent.push(Obstacle::SilentMember(member.name.clone()));
+        }
+    }
+    silent
 }
 
 fn existing_ancestor(path: &Path) -> &Path {

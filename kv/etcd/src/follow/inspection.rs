@@ -1,10 +1,11 @@
 //! Asks the source about itself. etcd's API shows none of its settings, so some are found by a request that is just too large.
 
 use bytes::Bytes;
+use kv::command::LeaseId;
 
 use super::problem::Refusal;
 use super::source::probe;
-use super::{Problem, Session, Source};
+use super::{Problem, Session, Source, leases};
 use crate::messages::convert::number;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -53,6 +54,14 @@ impl Inspection {
             members: self.0.members().await?,
             alarms: self.0.alarms().await?.iter().map(pb::AlarmType::as_str_name).collect(),
         })
+    }
+
+    /// The mark of an earlier cut, if the source has one.
+    ///
+    /// # Errors
+    /// The source does not answer.
+    pub async fn mark(&self) -> Result<Option<u64>, Problem> {
+        Ok(leases::find_mark(&self.0).await?.map(LeaseId::get))
     }
 
     /// Whether the source takes transactions with more operations than these.

@@ -14,7 +14,8 @@ pub enum Problem {
     LoginExpired,
     /// The source answers, but not to this caller.
     #[error(
-        "the source at {endpoint} refuses: {reason}; give a user with the role `root` with --source-user"
+        "the source at {endpoint} refuses: {reason}; give a user with the role `root` with --source-user and --source-password-file. \
+         A member reads both only when it starts"
     )]
     LoginRefused {
         /// The member of the source.

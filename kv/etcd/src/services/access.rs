@@ -41,7 +41,12 @@ pub(crate) async fn admit(api: &Api, request: &Parts) -> Result<Api, Status> {
         (None, Some(CertificateName(name))) => Proof::Certificate(name),
         (None, None) => Proof::None,
     };
-    api.access().enter(rule, proof).await.map_err(|error| status(&error))
+    let admitted = api.access().enter(rule, proof).await.map_err(|error| status(&error))?;
+    let method_of_cluster = request.uri.path().strip_prefix("/etcdserverpb.Cluster/");
+    if method_of_cluster.is_some_and(|method| method != "MemberList") {
+        kv::internal::expect_users_of_source(api).map_err(|error| status(&error))?;
+    }
+    Ok(admitted)
 }
 
 /// The token with this text. A JSON web token stays as it is. No valid token is empty, so that is the result for other texts.

@@ -56,6 +56,15 @@ impl Service {
         };
         let sender = node.identify(&self.tokens, &auth, Rule::Keys, proof).map_err(ServerReason::Auth)?;
         auth.rights(&sender).and_then(|rights| rights.root()).map_err(ServerReason::Auth)?;
+        let changes_members = matches!(
+            body,
+            RequestBody::ChangeMembers { .. }
+                | RequestBody::AddMember { .. }
+                | RequestBody::ExpectMember { .. }
+        );
+        if changes_members && matches!(origin, Origin::Client(_)) {
+            self.expect_users_of_source()?;
+        }
         if sender == Caller::Cluster {
             return Ok(None);
         }

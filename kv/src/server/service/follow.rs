@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::parts::Follow;
 use super::{Api, Service};
-use crate::client::Consistency;
+use crate::client::{ClientError, Consistency};
 use crate::command::{Caller, CommandBody, LeaseId, Operation, Response, Revision};
 use crate::follow::{Changes, FollowState, NO_SOURCE, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
 use crate::server::local::{Attached, run_on};
@@ -40,6 +40,7 @@ const PING_PAUSE: Duration = Duration::from_millis(200);
 const PINGS_MAX: usize = 300;
 
 const STARTING: &str = "this member is starting";
+const NO_USERS_YET: &str = "the members cannot change until this cluster has the users of its source; `raftkv status` says what it waits for";
 
 /// The task that talks to the source. Each member with a source has one.
 pub trait Agent: Send + Sync {
@@ -59,6 +60,9 @@ pub enum AskError {
     /// The member has no source.
     #[error("member {} {NO_SOURCE}", .0.0)]
     NoAgent(NodeId),
+    /// The members cannot call each other's agents yet. A new cluster raises its version a moment after it has formed.
+    #[error("{0}")]
+    OldVersion(String),
     /// It does not answer, or its agent answers with this error.
     #[error("{0}")]
     Failed(String),
@@ -89,6 +93,10 @@ pub async fn ask_agent(api: &Api, recipient: Recipient, message: Bytes) -> Resul
         }
         Recipient::Member(member) => member,
     };
+    if let Some(node) = api.service.local.node().filter(|node| node.raft.id() != member) {
+        let allowed = node.reader.cluster_version().require(ClusterVersion::V4, "following another store");
+        allowed.map_err(|error| AskError::OldVersion(error.to_string()))?;
+    }
     follow.ask(Some(member), message).await.map_err(|text| {
         // Between members, an error is a text. That is the format of release 0.3.0.
         let no_agent = AskError::NoAgent(member);
@@ -127,6 +135,16 @@ pub async fn propose_step(api: &Api, step: &Step) -> Result<bool, ProposeError> 
     })?;
     let response = applied.await.map_err(|_| failed(&Reason::Stopped))?;
     Ok(!matches!(response.map_err(|error| failed(&error))?, Response::Refused(_)))
+}
+
+/// Whether a client of etcd's API may change the members, as far as a source is concerned.
+///
+/// # Errors
+/// This cluster does not know the users of its source yet.
+pub fn expect_users_of_source(api: &Api) -> Result<(), ClientError> {
+    api.service
+        .expect_users_of_source()
+        .map_err(|reason| ClientError::NotDone(api.service.local.reason(reason)))
 }
 
 /// Whether the member behind `api` compacts the history by itself while it leads.
@@ -440,6 +458,17 @@ impl Service {
         let is_empty =
             |(state, revision, _): (Arc<FollowState>, _, _)| state.phase == Phase::Own && revision == 1;
         self.agent.get().is_some() && is_empty(node.reader.follow()) && !raft::mutant!("empty-copy-writes")
+    }
+
+    /// Refuses a client's change of the members while this cluster does not know its source's users. It would take anybody for `root`.
+    pub(in crate::server) fn expect_users_of_source(&self) -> Result<(), ServerReason> {
+        let Some(node) = self.local.node() else { return Ok(()) };
+        let (state, revision, _) = node.reader.follow();
+        let awaits_users = state.phase == Phase::Following && state.users.is_none() && revision == 1;
+        if (awaits_users || self.awaits_source(node)) && !raft::mutant!("empty-copy-takes-members") {
+            return Err(ServerReason::refused(NO_USERS_YET));
+        }
+        Ok(())
     }
 
     /// Whether the source may have keys and leases that this cluster will get.

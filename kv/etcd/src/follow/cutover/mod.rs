@@ -76,7 +76,10 @@ pub(crate) async fn switch(api: &Api, request: SwitchRequest) -> SwitchResponse 
             Some(view) if view.state.is_closed() && request.action() == Action::Promote => {
                 forced::reopen(api, request, &view).await
             }
-            _ => response(Outcome::Refused, ["this member runs without --source"]),
+            _ => response(
+                Outcome::Refused,
+                ["this member runs without --source; start the members with it again for this command"],
+            ),
         };
     }
     match ask_agent(api, Recipient::Leader, Message::Switch(request).encode())
@@ -87,6 +90,7 @@ pub(crate) async fn switch(api: &Api, request: SwitchRequest) -> SwitchResponse 
         Ok(Err(malformed)) => response(Outcome::Interrupted, [malformed]),
         // A member with a source is about to take the leadership.
         Err(error @ AskError::NoAgent(_)) => response(Outcome::NotYet, [error]),
+        Err(error @ AskError::OldVersion(_)) => response(Outcome::NotYet, [error]),
         Err(error @ AskError::Failed(_)) => response(Outcome::Interrupted, [error]),
     }
 }
