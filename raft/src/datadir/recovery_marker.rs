@@ -15,6 +15,8 @@ const SEEN_LINE: &str = "The last start was asked to recover, so the next one ig
 const REFUSED_LINE: &str = "A forced start was refused.\n";
 /// The same for a member with a restored backup. 0.3.0 takes these lines for [`SEEN_LINE`], as it does any text that it does not know.
 const NOT_ALONE_LINE: &str = "A forced start with a backup did not begin alone.\n";
+/// The same for one that was not forced.
+const RESTORE_REFUSED_LINE: &str = "A start with a backup has found another cluster.\n";
 
 /// How much of the file is read.
 const BYTES_MAX: u64 = 1 << 10;
@@ -33,10 +35,12 @@ pub enum RecoveryRequest {
 pub(crate) enum RecoveryMarker {
     /// The member has started with it, whether it has recovered or not.
     Seen(RecoveryRequest),
-    /// So many forced starts in a row were refused, and have ended. Or so many unforced starts with a restored backup.
+    /// So many forced starts in a row were refused, and have ended.
     Refused { times: usize },
     /// So many forced starts with a restored backup were refused. Such a start may go on as usual, so the member may have got a log since.
     NotAlone { times: usize },
+    /// So many unforced starts with a restored backup were refused. That does not count against a later request.
+    RestoreRefused { times: usize },
 }
 
 impl RecoveryMarker {
@@ -69,6 +73,7 @@ impl RecoveryMarker {
             Self::Seen(RecoveryRequest::Of(cluster)) => format!("{SEEN_LINE}{cluster:032x}\n"),
             Self::Refused { times } => REFUSED_LINE.repeat(times),
             Self::NotAlone { times } => NOT_ALONE_LINE.repeat(times),
+            Self::RestoreRefused { times } => RESTORE_REFUSED_LINE.repeat(times),
         }
     }
 
@@ -79,6 +84,9 @@ impl RecoveryMarker {
         }
         if let times @ 1.. = text.matches(NOT_ALONE_LINE).count() {
             return Self::NotAlone { times };
+        }
+        if let times @ 1.. = text.matches(RESTORE_REFUSED_LINE).count() {
+            return Self::RestoreRefused { times };
         }
         let cluster =
             text.strip_prefix(SEEN_LINE).and_then(|line| u128::from_str_radix(line.trim_end(), 16).ok());

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
 
 use crate::clock::SharedClock;
 use crate::core::NodeId;
@@ -36,6 +37,8 @@ pub(crate) struct ProbeRound {
     /// Each node that has answered, with its context.
     pub(crate) answers: Vec<(ProbedPeer, Bytes)>,
     pub(crate) rejections: Rejections,
+    /// Why nothing has answered at each other address.
+    pub(crate) silences: BTreeMap<String, String>,
 }
 
 impl ProbeRound {
@@ -45,7 +48,7 @@ impl ProbeRound {
             Err(error) if error.is_rejection() && !crate::mutant!("rejection-is-silence") => {
                 self.rejections.insert(address.to_owned(), error.explain(NO_ID, NO_ID));
             }
-            Err(_) => {}
+            Err(error) => _ = self.silences.insert(address.to_owned(), error.explain(NO_ID, NO_ID)),
         }
     }
 
@@ -77,10 +80,17 @@ impl Prober {
         self.ask_identity(address).await.map_err(|error| error.to_string())
     }
 
+    /// The same for a leader that would add that node to its `cluster`. A node that is about to bootstrap takes this for a call.
+    pub(crate) async fn identify_for(&self, cluster: Option<u128>, address: &str) -> Result<Probe, String> {
+        self.ask_identity_for(cluster, address).await.map_err(|error| error.to_string())
+    }
+
     async fn ask_identity(&self, address: &str) -> Result<Probe, DialError> {
-        let (cluster, purpose) = (None, Purpose::Probe);
-        let hello =
-            Hello { cluster, member: NO_ID, incarnation: 0, address: String::new(), to: NO_ID, purpose };
+        self.ask_identity_for(None, address).await
+    }
+
+    async fn ask_identity_for(&self, cluster: Option<u128>, address: &str) -> Result<Probe, DialError> {
+        let hello = Hello { cluster, ..Hello::anonymous(NO_ID, NO_ID, Purpose::Probe) };
         match self.ask(address, &hello).await? {
             Answer::Probed(probe) => Ok(probe),
             _ => Err(DialError::Mismatch(INVALID.to_owned())),

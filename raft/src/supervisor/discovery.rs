@@ -404,9 +404,11 @@ impl Discovery<'_> {
         let is_silent = |(name, address): &(&String, &String)| {
             **name != self.supervisor.name && view.sights.iter().all(|peer| peer.address != **address)
         };
-        let lines = view.list.iter().filter(is_silent).map(|(name, at)| match view.rejections.get(at) {
-            Some(error) => format!("; {name} does not answer at {at} ({error})"),
-            None => format!("; {name} does not answer at {at}"),
+        let lines = view.list.iter().filter(is_silent).map(|(name, at)| {
+            match view.rejections.get(at).or(view.silences.get(at)) {
+                Some(error) => format!("; {name} does not answer at {at} ({error})"),
+                None => format!("; {name} does not answer at {at}"),
+            }
         });
         lines.collect()
     }

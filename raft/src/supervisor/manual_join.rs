@@ -99,7 +99,11 @@ async fn await_silence(
         let peers = round.peers();
         let list = read().await;
         let is_called = responder.is_called() && !crate::mutant!("founders-ignore-calls");
-        let has_grown = others.is_empty() && list.as_ref().is_none_or(|list| list.len() != 1);
+        let has_grown = match &list {
+            Some(list) if others.is_empty() => list.len() != 1,
+            Some(list) => list.len() > others.len() + 1,
+            None => others.is_empty(),
+        };
         if has_grown || (is_called && list != first_list) {
             break Err(PrepareError::PartialList);
         }
@@ -118,12 +122,9 @@ async fn await_silence(
                 "the list names only this member, which bootstraps unless that changes or a cluster calls",
             );
         } else {
-            let is_silent = |address: &&String| peers.iter().all(|peer| peer.address != **address);
-            let silent: Vec<&String> = others.iter().filter(is_silent).collect();
-            log.write(
-                now,
-                &format!("waiting for the other members before a cluster is formed; silent: {silent:?}"),
-            );
+            let silent = round.silences.iter().map(|(at, why)| format!("; nobody answers at {at} ({why})"));
+            let silent: String = silent.collect();
+            log.write(now, &format!("waiting for the other members before a cluster is formed{silent}"));
         }
     };
     responder.close(&*supervisor.clock).await;

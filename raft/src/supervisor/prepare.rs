@@ -178,7 +178,14 @@ async fn check_founders(
     let leaves_members_out =
         order == Some(LoneOrder::OnlyFounder) || has_left_out || (is_restored_alone && disk.has_backup);
     if leaves_members_out && found.stays_refused(intent.recover) {
-        return Err(PrepareError::GivenUp { path: options.data_dir.join(FORCED) });
+        let given_up = PrepareError::GivenUp { path: options.data_dir.join(FORCED) };
+        if !is_restored_alone || intent.others.is_empty() {
+            return Err(given_up);
+        }
+        tracing::warn!(
+            "{given_up}. It still joins a cluster that another member begins with the same backup"
+        );
+        return Ok(LoneVerdict::Refused);
     }
     if intent.recover.is_some() && found.is_bootstrap_given_up() {
         tracing::warn!(

@@ -83,6 +83,7 @@ impl Supervisor {
             }
             let mut view = View::new(own, list, peers);
             view.rejections = round.rejections;
+            view.silences = round.silences;
             view.is_list_foreign = phase == Phase::Starting && is_foreign_at_start(&view, &self.advertised);
             Ok(view)
         })

@@ -227,10 +227,12 @@ impl<R: Send + 'static> Rounds<'_, R> {
 
     /// Contacts all vacancies, and adds the nodes that wait there.
     async fn admissions(&mut self, situation: &Situation<'_>) -> Vec<Change> {
-        let asked = situation.vacancies().map(|(_, address)| self.supervisor.prober.identify(address));
+        let cluster = self.raft.cluster();
+        let asked =
+            situation.vacancies().map(|(_, address)| self.supervisor.prober.identify_for(cluster, address));
         let answers = join_all(asked).await;
         let found: Vec<_> = answers.iter().flatten().collect();
-        let is_outnumbered = self.raft.cluster().is_some_and(|own| situation.is_outnumbered(own, &found));
+        let is_outnumbered = cluster.is_some_and(|own| situation.is_outnumbered(own, &found));
         let (mut changes, mut id) = (Vec::new(), next_id(situation.configuration));
         for ((name, address), node) in situation.vacancies().zip(answers) {
             let node = match node {

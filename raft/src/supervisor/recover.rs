@@ -73,7 +73,7 @@ impl Inspection {
     }
 
     pub(super) const fn was_refused(&self) -> bool {
-        matches!(self.marker, Some(RecoveryMarker::Refused { .. } | RecoveryMarker::NotAlone { .. }))
+        !matches!(self.marker, None | Some(RecoveryMarker::Seen(_)))
     }
 
     pub(super) fn is_bootstrap_given_up(&self) -> bool {
@@ -184,6 +184,10 @@ impl Recoverer {
                         }
                     }
                 }
+            }
+            (Verdict::Record, _) if request != RecoveryRequest::Forced => {
+                // `--recover` is meant to stay in a chart, and does not change a restore.
+                next_marker = decide::marker_without_request(state, marker).or(next_marker);
             }
             (Verdict::Record | Verdict::Attempt, _) => {}
         }

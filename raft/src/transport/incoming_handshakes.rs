@@ -183,7 +183,8 @@ impl IncomingHandshakes {
                 return None;
             }
         };
-        self.is_called.fetch_or(hello.purpose == Purpose::Messages, Ordering::Relaxed);
+        let is_leaders_probe = hello.purpose == Purpose::Probe && hello.cluster.is_some();
+        self.is_called.fetch_or(hello.purpose == Purpose::Messages || is_leaders_probe, Ordering::Relaxed);
         let context = self.context.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let answer = judge(&self.local, &context, &accepted_nodes(hello.member), &hello, protocol);
         let written = write_answer(&mut writer, &answer).await;

@@ -427,6 +427,7 @@ impl Wal {
         if !replace {
             // The new segment builds on the entries up to `prev`, so they must be durable first.
             self.tail.sync()?;
+            self.tail.expect_name(&*self.folder.disk)?;
         }
         let kept =
             if replace { 0 } else { self.segments.iter().filter(|s| s.prev.index < prev.index).count() };
@@ -482,6 +483,7 @@ impl Wal {
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.guarded(|wal| {
             wal.tail.sync()?;
+            wal.tail.expect_name(&*wal.folder.disk)?;
             wal.folder.record_trailer(wal.tail.durable_trailer())?;
             wal.live.set_synced(wal.tail.synced());
             wal.release_regained()?;

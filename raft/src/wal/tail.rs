@@ -3,10 +3,11 @@
 //! Records collect in a buffer. A sync writes it with one call, however many appends it contains. Each such group
 //! starts with a marker that records how far the log was synced, unless an earlier marker already does.
 
+use std::io;
 use std::path::PathBuf;
 
 use crate::core::{Entry, HardState, LogId};
-use crate::disk::File;
+use crate::disk::{Disk, File};
 use crate::mutant;
 
 use super::WalError;
@@ -242,6 +243,18 @@ impl Tail {
         let Some(at) = self.trailer_at else { return Ok(()) };
         let trailer = Trailer { is_sealed, synced: self.synced, log_state: self.log_state };
         self.file.write_at(&trailer.encode(self.salt), at).during("write", &self.path)
+    }
+
+    /// Writes to a deleted file succeed, and are gone at the next start. An operator who needs space may take `logs/` for log messages.
+    pub(super) fn expect_name(&self, disk: &dyn Disk) -> Result<(), WalError> {
+        if disk.exists(&self.path).during("find", &self.path)? || mutant!("deleted-log-acknowledges") {
+            return Ok(());
+        }
+        let deleted = io::Error::new(
+            io::ErrorKind::NotFound,
+            "it has been deleted or moved, and had this member's votes and writes",
+        );
+        Err(deleted).during("keep", &self.path)
     }
 
     /// Adds a marker that covers all synced records, unless the last marker does, or there is no space for it.

@@ -375,7 +375,7 @@ impl<S: StateMachine> Storage<S> {
     /// This member stays short of space, and a discard would not help.
     fn advise_on_space(&self) {
         const KEEPS_DATA: &str =
-            "It keeps its data, because no majority of the voters offers a smaller state";
+            "It keeps its data, because no majority of the voters offers a smaller state that fits";
         if self.is_snapshot_refused() {
             return tracing::warn!(
                 "this member lacks disk space: make room for the snapshot that it has had to refuse; the line about that says how \
@@ -385,8 +385,8 @@ impl<S: StateMachine> Storage<S> {
         let advice = if self.space.fits(self.space.cleanup_bytes()) {
             "delete keys and compact, or enlarge its disk"
         } else {
-            "enlarge its disk, or remove the files of other programs. Deleting keys first takes space, and its cleanup reserve is \
-             not whole. Deletes still work while a majority has the space"
+            "its cleanup reserve is not whole, so it cannot delete much itself. If a majority has space, delete keys and compact until \
+             a copy of the state fits here. Otherwise wait for a running cleanup, enlarge its disk, or remove the files of other programs"
         };
         tracing::warn!(
             missing_bytes = self.missing_bytes(),

@@ -3,7 +3,7 @@
 //! An empty disk looks the same on the first day and after it was replaced. So an empty member joins if any cluster answers, and bootstraps
 //! one only if nothing suggests that one exists. A wrong bootstrap is a split brain: clients would write to a second, empty cluster.
 //!
-//! A cluster *calls* when one of its members tries to reach a member at this node's address.
+//! A cluster *calls* when one of its members tries to reach a member at this node's address, or its leader looks for a listed one there.
 
 use super::split_brain::by_cluster;
 use super::{Bootstrap, LifeCycle, ProbedPeer, Rejections, Step, View, Waiting};

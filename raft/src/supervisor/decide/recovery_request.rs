@@ -67,6 +67,7 @@ fn uses_up(marker: RecoveryMarker, request: RecoveryRequest) -> bool {
         (RecoveryRequest::Forced, RecoveryMarker::Refused { times }) => {
             times >= REFUSALS_MAX && !mutant!("refusal-stays-armed")
         }
+        (RecoveryRequest::Forced, RecoveryMarker::RestoreRefused { .. }) => false,
         (RecoveryRequest::Forced, _) => true,
     }
 }
@@ -94,7 +95,7 @@ pub(crate) fn after_refused_bootstrap(
     if request == Some(RecoveryRequest::Forced) {
         RecoveryMarker::NotAlone { times }
     } else {
-        RecoveryMarker::Refused { times }
+        RecoveryMarker::RestoreRefused { times }
     }
 }
 
@@ -117,7 +118,7 @@ pub(crate) fn marker_without_request(
     marker: Option<RecoveryMarker>,
 ) -> Option<RecoveryMarker> {
     match marker {
-        Some(RecoveryMarker::Refused { .. }) if disk.has_backup && !disk.is_member() => marker,
+        Some(RecoveryMarker::RestoreRefused { .. }) if disk.has_backup && !disk.is_member() => marker,
         _ => None,
     }
 }
@@ -127,7 +128,7 @@ fn refusals_of(request: Option<RecoveryRequest>, marker: Option<RecoveryMarker>)
     let is_forced = request == Some(RecoveryRequest::Forced);
     match marker {
         Some(RecoveryMarker::NotAlone { times }) if is_forced => times,
-        Some(RecoveryMarker::Refused { times }) if !is_forced => times,
+        Some(RecoveryMarker::RestoreRefused { times }) if !is_forced => times,
         _ => 0,
     }
 }
@@ -205,6 +206,12 @@ mod tests {
             assert_eq!(attempts, REFUSALS_MAX);
             assert!(!stays_refused(other_request, marker));
         }
+    }
+
+    #[test]
+    fn the_refusals_of_a_restore_do_not_use_up_a_later_recovery() {
+        let marker = Some(RecoveryMarker::RestoreRefused { times: REFUSALS_MAX });
+        assert_eq!(judge_request(RecoveryRequest::Forced, Some(7), marker), Verdict::Attempt);
     }
 
     #[test]

@@ -92,13 +92,23 @@ pub struct View {
     /// its cluster's members.
     pub(crate) is_list_foreign: bool,
     pub(crate) rejections: Rejections,
+    /// Why nothing has answered at each other address. Only messages use it.
+    pub(crate) silences: BTreeMap<String, String>,
 }
 
 impl View {
     /// Nobody has called.
     #[must_use]
     pub const fn new(own: LocalState, list: List, sights: Vec<ProbedPeer>) -> Self {
-        Self { own, list, sights, is_called: false, is_list_foreign: false, rejections: Rejections::new() }
+        Self {
+            own,
+            list,
+            sights,
+            is_called: false,
+            is_list_foreign: false,
+            rejections: Rejections::new(),
+            silences: BTreeMap::new(),
+        }
     }
 }
 
