@@ -26,7 +26,8 @@ pub(super) fn read(pid: u32) -> Result<Launch, SettingsError> {
         *name = program.display().to_string();
     }
     let variables = texts(pid, "environ")?;
-    let is_setting = |variable: &&String| ["ETCD_", "GO"].iter().any(|prefix| variable.starts_with(prefix));
+    let prefixes = ["ETCD_", "GOMAXPROCS=", "GOGC=", "GOMEMLIMIT=", "GODEBUG=", "GOTRACEBACK="];
+    let is_setting = |variable: &&String| prefixes.iter().any(|prefix| variable.starts_with(prefix));
     let variables = variables.iter().filter(is_setting).filter_map(|it| it.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let path = PathBuf::from(format!("/proc/{pid}/cwd"));

@@ -89,7 +89,7 @@ async fn prepare(args: &AdoptArgs, out: &Path) -> Result<Outcome, Failure> {
     let plan = Plan::new(&etcd, &access, &absolute(&args.data_dir)?, args.port_offset).await?;
     outcome.notes.extend(plan.notes.iter().cloned());
     outcome.obstacles = obstacles::in_plan(&plan, &access);
-    outcome.obstacles.extend(obstacles::in_cluster(&access).await?);
+    outcome.obstacles.extend(obstacles::in_cluster(&etcd, &access).await?);
     if outcome.obstacles.is_empty() {
         outcome.obstacles = obstacles::in_data(&plan, &access).await?;
     }

@@ -59,6 +59,10 @@ pub(super) enum Obstacle {
          run `etcdctl lease revoke {0:016x}` first"
     )]
     Marked(u64),
+    #[error(
+        "these settings have the name {set:?}, but the etcd that answers is {running:?}; restart it, or name its process with --pid"
+    )]
+    OtherName { set: String, running: String },
     #[error("etcd {0} is no release from 3.4 to 3.7")]
     Release(String),
     #[error("etcd has the alarm {0}; clear it first")]
@@ -136,11 +140,19 @@ pub(super) fn in_plan(plan: &Plan, access: &Access) -> Vec<Obstacle> {
 }
 
 /// Those that would make etcd's restart behind a front an outage.
-pub(super) async fn in_cluster(access: &Access) -> Result<Vec<Obstacle>, Failure> {
+pub(super) async fn in_cluster(etcd: &EtcdSettings, access: &Access) -> Result<Vec<Obstacle>, Failure> {
     let source = source::connect(&access.args)?;
     let mark = async { Inspection::of(&source).await?.mark().await }.await;
     let mark = mark.map_err(|problem| Failure::NotDone(problem.to_string()))?;
-    Ok(silent_members(&access.status).await.into_iter().chain(mark.map(Obstacle::Marked)).collect())
+    let status = &access.status;
+    let mut obstacles = silent_members(status).await;
+    obstacles.extend(mark.map(Obstacle::Marked));
+    // A unit or a manifest may have been changed since etcd has started.
+    let set = etcd.get("name").unwrap_or_default();
+    if let Some(own) = status.members.iter().find(|member| member.id == status.member && member.name != set) {
+        obstacles.push(Obstacle::OtherName { set: set.to_owned(), running: own.name.clone() });
+    }
+    Ok(obstacles)
 }
 
 /// The other members that take no connection. Their ports for peers are those that this machine is sure to reach.

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::import::{Import, unusable};
 use super::{INDEX, META, logged, second_api, wal};
+use crate::follow::leases::is_mark;
 
 /// The files of a member of etcd that has stopped.
 #[derive(Clone, Debug)]
@@ -102,6 +103,13 @@ pub fn migrate_with_findings(
     let added = logged::replay(&import, &mut survey, &entries, (disk, scratch))?;
     let versions = || Ok(import.restored_versions(&survey)?.chain(added.iter().cloned().map(Ok)));
     let (state, blank) = (&survey.state, survey.blank);
+    if let Some(mark) = state.leases.keys().find(|lease| is_mark(**lease)) {
+        let why = format!(
+            "a cluster of raftkv has taken over from this etcd, so it may lack writes. To go on with what it has, start it, run \
+             `etcdctl lease revoke {mark}`, and stop it"
+        );
+        return Err(unusable(import.path(), why));
+    }
     progress("hashing its history");
     let hash = backup::etcd_hash(state, blank, |visit| {
         versions()?.try_for_each(|it| it.map(|version| visit(&version)))
@@ -138,23 +146,12 @@ pub fn migrate_with_findings(
 
 /// The voters that have started. Others have no name, or no say.
 ///
-/// After a restore by etcd 3.4, the bucket still has the earlier members. From 3.5 on, the database also has Raft's own list.
+/// After a restore by etcd 3.4, the bucket still has the earlier members. Raft's own list, `confState`, is no help: a restore leaves the old one
+/// there. A member too many delays the first start, but one too few could split the cluster.
 fn members(import: &Import) -> Result<Vec<EtcdMember>, BackupError> {
-    let mut voters = None;
-    for pair in import.read("meta", Some)? {
-        let pair = pair?;
-        if pair.key == "confState" {
-            voters = serde_json::from_slice::<Value>(&pair.value)
-                .ok()
-                .and_then(|it| it["voters"].as_array().cloned());
-        }
-    }
     let mut members = Vec::new();
     for member in import.read("members", |pair| serde_json::from_slice::<Value>(&pair.value).ok())? {
         let member = member?;
-        if voters.as_ref().is_some_and(|voters| !voters.is_empty() && !voters.contains(&member["id"])) {
-            continue;
-        }
         let urls = member["peerURLs"].as_array().into_iter().flatten();
         let peer_urls = urls.filter_map(Value::as_str).map(str::to_owned).collect();
         if let Some(name) =

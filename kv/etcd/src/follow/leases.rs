@@ -44,7 +44,7 @@ pub(super) type Renewals = BTreeMap<LeaseId, (Monotonic, Duration)>;
 /// The leases that the source is known to have on the way back, each with its time to live here.
 pub(super) type Granted = BTreeMap<LeaseId, u64>;
 
-pub(super) const fn is_mark(lease: LeaseId) -> bool {
+pub(crate) const fn is_mark(lease: LeaseId) -> bool {
     lease.get() >> 40 == MARK
 }
 

@@ -151,7 +151,7 @@ impl Follower {
         drop(only);
         self.drop_unused_snapshot().await;
         self.notes().has_load_failed = loaded.is_err();
-        loaded?;
+        loaded.inspect_err(|_| self.notes().passwords.fail_load())?;
         self.notes().passwords.end_load(self.clock.now());
         tracing::info!(revision = self.view().revision, "loaded the snapshot of the source");
         self.note_success(super::copy::JOB);

@@ -3,10 +3,11 @@
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 
+use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::raftkvpb::SwitchRequest;
 
 /// A request to the follower of a member.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) enum Message {
     /// The answer is a `FollowReport`.
     Report,
@@ -20,6 +21,10 @@ pub(super) enum Message {
     CompareSettings,
     /// The answer is a `FrontReport`, or empty without a front. Release 0.3.0 refuses it.
     FrontReport,
+    /// A member asks its own follower whether the source accepts this login. The answer is 1 or 0, or empty if the source is silent.
+    CheckLogin(AuthenticateRequest),
+    /// The leader copies the source's users again. Release 0.3.0 refuses it.
+    CopyUsers,
 }
 
 /// The first byte of each message.
@@ -29,12 +34,16 @@ const PREPARE: u8 = 3;
 const DRAIN: u8 = 4;
 const COMPARE_SETTINGS: u8 = 5;
 const FRONT_REPORT: u8 = 6;
+const CHECK_LOGIN: u8 = 7;
+const COPY_USERS: u8 = 8;
 
 impl Message {
-    pub(super) fn encode(self) -> Bytes {
-        let (kind, number) = match self {
+    pub(super) fn encode(&self) -> Bytes {
+        let (kind, number) = match *self {
+            Self::CheckLogin(ref login) => return [vec![CHECK_LOGIN], login.encode_to_vec()].concat().into(),
             Self::Switch(request) => return [vec![SWITCH], request.encode_to_vec()].concat().into(),
             Self::Report => (REPORT, 0),
+            Self::CopyUsers => (COPY_USERS, 0),
             Self::Prepare { renews_leases } => (PREPARE, renews_leases.into()),
             Self::Drain { turn } => (DRAIN, turn),
             Self::CompareSettings => (COMPARE_SETTINGS, 0),
@@ -54,6 +63,8 @@ impl Message {
             DRAIN => Self::Drain { turn: bytes.try_get_u64().ok()? },
             COMPARE_SETTINGS => Self::CompareSettings,
             FRONT_REPORT => Self::FrontReport,
+            COPY_USERS => Self::CopyUsers,
+            CHECK_LOGIN => Self::CheckLogin(AuthenticateRequest::decode(bytes).ok()?),
             _ => return None,
         })
     }

@@ -22,7 +22,7 @@ mod front;
 mod hashes;
 pub(crate) mod inspection;
 mod jobs;
-mod leases;
+pub(crate) mod leases;
 mod load;
 mod message;
 mod mirror;
@@ -60,6 +60,7 @@ use problem::Problem;
 pub(crate) use report::report;
 use source::Session;
 pub use source::{Endpoint, Source};
+pub(crate) use users::accepts_login;
 
 /// How long a linearizable read waits before it asks the source again.
 const READ_PAUSE: Duration = Duration::from_millis(100);
@@ -282,13 +283,17 @@ impl Follower {
         match message {
             Message::Report => return Ok(self.report().encode_to_vec()),
             Message::FrontReport => {
-                return Ok(self.front_report().map(|it| it.encode_to_vec()).unwrap_or_default());
+                return Ok(self.front_report().await.map(|it| it.encode_to_vec()).unwrap_or_default());
             }
             Message::Switch(request) => {
                 // A switch goes on if the operator's command is interrupted.
                 let switching = raft::internal::spawn(async move { Box::pin(self.switch(request)).await });
                 return Ok(switching.await.map_err(|error| error.to_string())?.encode_to_vec());
             }
+            Message::CheckLogin(login) => {
+                return Ok(Vec::from_iter(self.setup.source.accepts_password(login).await.map(u8::from)));
+            }
+            Message::CopyUsers => _ = self.wants_snapshot.send_replace(true),
             Message::Prepare { renews_leases } => self.prepare(renews_leases).await?,
             Message::Drain { turn } => self.drain(turn).await?,
             Message::CompareSettings => {

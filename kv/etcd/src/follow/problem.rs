@@ -31,6 +31,16 @@ pub enum Problem {
         /// The error of the call.
         cause: String,
     },
+    /// Another store answers at an address of the source.
+    #[error("{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source")]
+    OtherCluster {
+        /// That address.
+        endpoint: String,
+        /// The id of that store.
+        found: u64,
+        /// The id of the source.
+        expected: u64,
+    },
     /// Each member of the source has failed.
     #[error("{}", join(.0))]
     Everywhere(Vec<Self>),

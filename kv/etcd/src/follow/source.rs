@@ -177,12 +177,8 @@ impl Source {
             }
         })?;
         if cluster != 0 && header.cluster_id != cluster {
-            let found = header.cluster_id;
-            return Err(format!(
-                "{} is in cluster {found:x}, but the source is cluster {cluster:x}",
-                endpoint.name
-            )
-            .into());
+            let endpoint = endpoint.name.to_string();
+            return Err(Problem::OtherCluster { endpoint, found: header.cluster_id, expected: cluster });
         }
         Ok(Session { cluster: header.cluster_id, revision: number(header.revision), ..session })
     }
@@ -193,6 +189,21 @@ impl Source {
         let mut client = AuthClient::new(session.endpoint.with_token(Some("old")));
         let answer = session.call(client.authenticate(login)).await;
         answer.is_err_and(|status| Refusal::of(&status) == Some(Refusal::InvalidToken))
+    }
+
+    /// Whether the first member that answers accepts this password. That needs no login of raftkv's own, which may be outdated too.
+    pub(super) async fn accepts_password(&self, login: pb::AuthenticateRequest) -> Option<bool> {
+        for endpoint in &self.endpoints {
+            let mut client = AuthClient::new(endpoint.with_token(None));
+            match raft::clock::timeout(&*self.clock, CALL_TIMEOUT, client.authenticate(login.clone())).await {
+                Ok(Ok(_)) => return Some(true),
+                Ok(Err(status)) if Refusal::of(&status) == Some(Refusal::WrongPassword) => {
+                    return Some(false);
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        None
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {

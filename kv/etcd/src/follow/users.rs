@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use kv::auth::Auth;
 use kv::follow::{Event, Phase};
-use kv::server::FollowView;
-use prost::Message;
+use kv::internal::{Recipient, ask_agent};
+use kv::server::{Api, FollowView};
+use prost::Message as _;
 use raft::clock::Monotonic;
 use sha2::{Digest, Sha256};
 use tonic::Code;
 
 use super::problem::Refusal;
 use super::source::probe;
-use super::{Follower, Problem, Session};
+use super::{Follower, Message, Problem, Session};
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{self as pb};
@@ -65,6 +66,12 @@ impl Passwords {
     pub(super) fn end_load(&mut self, now: Monotonic) {
         if *self == Self::Loading {
             *self = Self::Copied(now);
+        }
+    }
+
+    pub(super) fn fail_load(&mut self) {
+        if *self == Self::Loading {
+            *self = Self::Wanted;
         }
     }
 
@@ -151,8 +158,32 @@ impl Session {
     }
 }
 
+/// Whether a login is accepted, if its password `matches` this cluster's hash or not.
+///
+/// etcd 3.4 does not tell when a password changes. So its copy asks it at each login, and takes a new snapshot if the two disagree.
+pub(crate) async fn accepts_login(api: &Api, login: pb::AuthenticateRequest, matches: bool) -> bool {
+    let Some(view) = api.follow().view() else { return matches };
+    if view.state.phase != Phase::Following || view.state.users.is_none_or(is_counted) {
+        return matches;
+    }
+    let answer = ask_agent(api, Recipient::Own, Message::CheckLogin(login).encode()).await;
+    let Some(is_accepted) = answer.ok().and_then(|answer| Some(*answer.first()? == 1)) else {
+        return matches;
+    };
+    if is_accepted != matches {
+        // If this gets lost, the next login asks again.
+        let _ = ask_agent(api, Recipient::Leader, Message::CopyUsers.encode()).await;
+    }
+    matches && is_accepted
+}
+
+/// Whether an identity comes from the source's own count of changes. Otherwise it is a hash, whose upper bits are random.
+const fn is_counted(identity: u64) -> bool {
+    identity >> 32 == WITH_REVISION >> 32
+}
+
 impl Follower {
-    /// Fails unless the source still has the users that were copied last. It makes one or two calls.
+    /// Fails unless the source still has the users that were copied last. It makes one call, or up to three to etcd 3.4.
     pub(super) async fn expect_same_users(&self, session: &Session) -> Result<(), Problem> {
         let copied = self.view().state.users;
         let is_same = match session.counted_users().await? {
@@ -245,6 +276,9 @@ mod tests {
         assert!(!passwords.take_if_copied(now));
         passwords.end_load(now);
         assert!(!passwords.take_if_copied(now), "that snapshot began earlier");
+        passwords.begin_load();
+        passwords.fail_load();
+        assert_eq!(passwords, Passwords::Wanted, "the next command asks again");
         passwords.begin_load();
         passwords.end_load(now);
         assert!(passwords.take_if_copied(now));

@@ -40,7 +40,8 @@ const PING_PAUSE: Duration = Duration::from_millis(200);
 const PINGS_MAX: usize = 300;
 
 const STARTING: &str = "this member is starting";
-const NO_USERS_YET: &str = "the members cannot change until this cluster has the users of its source; `raftkv status` says what it waits for";
+const NO_USERS_YET: &str = "the members cannot change until this cluster has the users of its source; `raftkv status` says what it waits for. \
+    It has no data yet, so it can also be started anew, with other members and empty data directories";
 
 /// The task that talks to the source. Each member with a source has one.
 pub trait Agent: Send + Sync {
@@ -464,6 +465,7 @@ impl Service {
     pub(in crate::server) fn expect_users_of_source(&self) -> Result<(), ServerReason> {
         let Some(node) = self.local.node() else { return Ok(()) };
         let (state, revision, _) = node.reader.follow();
+        // A standby that was the source before has revisions, and users of its own.
         let awaits_users = state.phase == Phase::Following && state.users.is_none() && revision == 1;
         if (awaits_users || self.awaits_source(node)) && !raft::mutant!("empty-copy-takes-members") {
             return Err(ServerReason::refused(NO_USERS_YET));

@@ -78,7 +78,7 @@ impl Follower {
         message: Message,
     ) -> Result<(), (NodeId, Problem)> {
         let ask = async |member: NodeId| {
-            let answer = clock::timeout(&*self.clock, 2 * PAUSE_MAX, self.ask(member, message)).await;
+            let answer = clock::timeout(&*self.clock, 2 * PAUSE_MAX, self.ask(member, message.clone())).await;
             answer.unwrap_or_else(|_| Err("it does not answer".into())).map_err(|problem| (member, problem))
         };
         try_join_all(members.iter().copied().map(ask)).await.map(drop)
@@ -101,24 +101,21 @@ impl Follower {
 
     /// The operator may vouch for an address that this cluster cannot reach, but not for a front that would go on passing writes.
     async fn expect_no_stray_front(&self, urls: &[String], members: &[NodeId]) -> Result<(), Obstacle> {
-        let checks = join_all(urls.chunks(1).map(|url| self.expect_fronts(url, members))).await;
+        let checks =
+            join_all(urls.iter().map(|url| self.expect_fronts(std::slice::from_ref(url), members))).await;
         let mut obstacles = checks.into_iter().filter_map(Result::err);
         obstacles.find(|obstacle| matches!(obstacle, Obstacle::StrayFront(_))).map_or(Ok(()), Err)
     }
 
-    /// Members answer a difference and a failed comparison alike, with an error. Only a difference comes twice.
+    /// Members answer a difference and a failed comparison alike, with an error. So one that fails is asked again.
     async fn expect_same_settings(&self, members: &[NodeId]) -> Result<(), Obstacle> {
         let Err((member, first)) = self.ask_all(members, Message::CompareSettings).await else {
             return Ok(());
         };
-        match self.ask_all(members, Message::CompareSettings).await {
-            Ok(()) => Ok(()),
-            Err((again, problem @ Problem::Member(_)))
-                if again == member && problem.to_string() == first.to_string() =>
-            {
-                Err(Obstacle::SettingsDiffer { member, problem })
-            }
-            Err((member, problem)) => Err(Obstacle::NotCompared { member, problem }),
+        match self.ask_all(&[member], Message::CompareSettings).await {
+            Ok(()) => Err(Obstacle::NotCompared { member, problem: first }),
+            Err((_, problem @ Problem::Member(_))) => Err(Obstacle::SettingsDiffer { member, problem }),
+            Err((_, problem)) => Err(Obstacle::NotCompared { member, problem }),
         }
     }
 

@@ -27,7 +27,7 @@ impl Follower {
     }
 
     /// The member of the source behind this member's front.
-    async fn own_session(&self) -> Result<Session, Problem> {
+    pub(in crate::follow) async fn own_session(&self) -> Result<Session, Problem> {
         match self.setup.front {
             Some(_) => self.setup.source.session_at(0, self.view().state.source).await,
             None => self.session().await,

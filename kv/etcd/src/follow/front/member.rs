@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::gate::{Applied, Clearance, News};
 use super::{PAUSE, PROBE};
-use crate::follow::{Follower, Message};
+use crate::follow::{Follower, Message, Problem};
 use crate::proto::raftkvpb::FrontReport;
 
 /// How long another member, or its front, may take to answer.
@@ -78,8 +78,14 @@ impl Follower {
         }
     }
 
-    pub(in crate::follow) fn front_report(&self) -> Option<FrontReport> {
-        let report = self.setup.front.as_ref()?.report();
+    pub(in crate::follow) async fn front_report(&self) -> Option<FrontReport> {
+        let mut report = self.setup.front.as_ref()?.report();
+        if self.view().state.phase == Phase::Following {
+            let asked = clock::timeout(&*self.clock, TIMEOUT / 2, self.own_session()).await;
+            if let Ok(Err(problem @ Problem::OtherCluster { .. })) = asked {
+                report.problems.push(format!("leads to the wrong store: {problem}"));
+            }
+        }
         Some(FrontReport { member: self.own_id().0, ..report })
     }
 
