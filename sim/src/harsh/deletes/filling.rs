@@ -19,6 +19,11 @@ impl Filling<'_> {
         let is_drawn =
             Random::stream(self.steps.context.seed, "a small leader").chance(SMALL_LEADER_PER_MILLE);
         let (Some(small), true) = (self.small_member, is_drawn) else { return Ok(()) };
+        // A server's log in memory has room for its largest request. That of a run may be far smaller.
+        let scenario = &self.steps.context.scenario;
+        if scenario.raft.log_bytes_max < scenario.storage.retain_log_bytes + low_bytes / 2 {
+            return Ok(());
+        }
         // The members must know the size of their disks first.
         self.pause(2 * SECOND).await?;
         for node in self.members.iter().filter(|node| **node != small) {
