@@ -157,6 +157,8 @@ impl Comparison {
         let own_tls = self.config.tls.clients.clone().filter(|_| self.secure.is_some()).unwrap_or_default();
         let tls = config.tls.clients.filter(|_| self.secure.is_some()).unwrap_or_default();
         let own_http = &self.config.http;
+        // Without one of its own, this cluster repeats the source's compactions, and `cut finish` says that those end.
+        let own_compaction = self.config.limits.auto_compaction();
         let settings = [
             ("trusted-ca-file", have_same_content(&tls.ca, &own_tls.ca)),
             ("client-crl-file", have_same_content(&tls.crl, &own_tls.crl)),
@@ -166,7 +168,7 @@ impl Comparison {
             ("auth-token", jwt.sign_method == self.jwt.sign_method && have_same_key(&jwt, &self.jwt)),
             (
                 "auto-compaction-retention",
-                config.limits.auto_compaction() == self.config.limits.auto_compaction(),
+                own_compaction.is_none() || own_compaction == config.limits.auto_compaction(),
             ),
             ("cors", config.http.origins == own_http.origins),
             ("host-whitelist", config.http.hosts == own_http.hosts),

@@ -32,8 +32,14 @@ func (t *trial) cut() {
 	t.succeedOrRefuse(t.cutCommand()...)
 	expectEqual("after the cut", stored, t.contents(clientPort))
 	expectSame("after the cut", before, t.probeAll(clientPort), t.afterMove)
-	must(t.command(t.withAccess(ownPort, "cut", "finish")...))
+	advice := must(t.command(t.withAccess(ownPort, "cut", "finish")...))
 	t.etcd.kill()
+	if t.dropped == "auto-compaction-retention" {
+		if !strings.Contains(advice, "--auto-compaction-retention") {
+			fail("automatic compaction ends, and `raftkv cut finish` does not say so")
+		}
+		return
+	}
 	t.expectCompactions(clientPort)
 	if t.move == byPromotion {
 		t.promoteStandby(before)
