@@ -20,7 +20,8 @@ use crate::snapshot::SnapshotFile;
 
 /// Ticks between two requests for a snapshot. Requests can get lost.
 const ASK_EVERY_TICKS: u32 = 50;
-/// How many requests go to one member before the next is asked: at first, and at most. The number doubles each time.
+/// How many requests go to one member before the next is asked: at first, and at most. The number doubles when all have been asked.
+/// A member that cannot help says nothing, so doubling it for each member would waste the longest times on those.
 const REQUESTS_MIN: u32 = 10;
 const REQUESTS_MAX: u32 = 640;
 
@@ -125,14 +126,16 @@ impl Search {
             return None;
         }
         self.ticks_left = crate::drawn!(ASK_EVERY_TICKS, 8);
-        if self.requests >= self.requests_max.max(REQUESTS_MIN) {
-            self.requests = 0;
-            self.requests_max = (2 * self.requests_max.max(REQUESTS_MIN)).min(REQUESTS_MAX);
-            self.member += 1;
-        }
-        self.requests += 1;
         let others: Vec<NodeId> =
             configuration.members().into_iter().filter(|member| *member != id).collect();
+        if self.requests >= self.requests_max.max(REQUESTS_MIN) {
+            self.requests = 0;
+            self.member += 1;
+            if self.member.is_multiple_of(others.len()) || crate::mutant!("search-slows-per-member") {
+                self.requests_max = (2 * self.requests_max.max(REQUESTS_MIN)).min(REQUESTS_MAX);
+            }
+        }
+        self.requests += 1;
         others.get(self.member.checked_rem(others.len())?).copied()
     }
 }
@@ -141,6 +144,15 @@ impl Search {
 mod tests {
     use super::super::snapshots::tests::{dir, write};
     use super::*;
+
+    #[test]
+    fn each_member_is_asked_for_as_long_as_the_others() {
+        let (mut search, configuration) = (Search::default(), Configuration::of_voters((1..=5).map(NodeId)));
+        let requests = std::iter::repeat_with(|| search.tick(NodeId(1), &configuration)).flatten();
+        let asked: Vec<NodeId> = requests.take(120).collect();
+        let turns: Vec<usize> = asked.chunk_by(|a, b| a == b).map(<[_]>::len).collect();
+        assert_eq!(turns, [10, 10, 10, 10, 20, 20, 20, 20]);
+    }
 
     #[test]
     fn a_load_waits_for_the_log_and_for_space_and_only_a_newer_snapshot_aborts_it() {
