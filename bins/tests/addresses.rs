@@ -131,11 +131,15 @@ impl Members {
     }
 
     fn start(&self, n: usize, initial_cluster: &str, flags: &[&str]) {
+        self.start_with_list(n, &format!("--initial-cluster={initial_cluster}"), flags);
+    }
+
+    fn start_with_list(&self, n: usize, list_flag: &str, flags: &[&str]) {
         let log =
             std::fs::File::options().create(true).append(true).open(self.dir.path().join(format!("{n}.log")));
         let (client, peer) = (self.client(n), self.peer_urls(n).join(","));
         let line = format!(
-            "serve --stop-with-stdin --name=m{n} --election-timeout={ELECTION_MS} --initial-cluster={initial_cluster} \
+            "serve --stop-with-stdin --name=m{n} --election-timeout={ELECTION_MS} {list_flag} \
              --listen-client-urls=http://{client} --advertise-client-urls=http://{client} \
              --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
         );
@@ -409,6 +413,16 @@ fn a_command_says_why_members_do_not_find_each_other() {
     ));
     members.start(2, &format!("{first},m3=http://{}", free_address()), &[]);
     members.explains("make the lists equal");
+    members.kill(2);
+
+    let (list, log) = (members.dir.path().join("list"), members.dir.path().join("2.log"));
+    std::fs::write(&list, first.split_once(',').unwrap().1).unwrap();
+    std::fs::remove_file(&log).unwrap();
+    let has_logged = |text| std::fs::read_to_string(&log).unwrap().contains(text);
+    members.start_with_list(2, "--initial-cluster-file=list", &[]);
+    wait("m2 tries to form a cluster from its short list", || has_logged("make the lists equal"));
+    std::fs::write(&list, &first).unwrap();
+    wait("m2 notices that its list is corrected", || has_logged("has changed since the start"));
     members.kill(2);
     members.start(2, &first, &[]);
     members.wait_until_listed();

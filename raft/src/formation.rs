@@ -399,8 +399,9 @@ impl Asking<'_> {
                 Ok(self.compare_origins(by, origin).unwrap_or(Meaning::Empty(incarnation, context)))
             }
             Ok(Answer::Empty { listed: its, .. }) => {
-                let reason =
-                    format!("it lists {its:?}, but this node lists {listed:?}: make the lists equal");
+                let reason = format!(
+                    "it lists {its:?}, but this node lists {listed:?}: make the lists equal, and restart"
+                );
                 self.handshakes.warn((by.0, "forming", "lists"), || {
                     format!("{by} cannot form a cluster with this node: {reason}")
                 });

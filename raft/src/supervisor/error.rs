@@ -196,8 +196,9 @@ pub enum PrepareError {
     NotAlone,
     /// Its restore was refused too often, and the cluster that has refused it may only be silent.
     #[error(
-        "this member has found another cluster at its last starts, so it no longer tries to begin its own. To go on with the restored \
-         backup, stop all other members, delete {}, and start it again",
+        "this member has found another cluster at its last starts, or another member that begins one. So it no longer tries to begin \
+         its own. Only one member may do that: stop all others, and move their data directories elsewhere, or there will be two clusters. \
+         Then delete {}, start this member, and add the others as new members",
         path.display()
     )]
     GivenUp {

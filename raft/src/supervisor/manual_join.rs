@@ -15,8 +15,8 @@ use super::decide::{self, DiskState, ManualStart, NO_ID, Stage};
 use super::error::PrepareError;
 use super::growth::LONE_LIST_PATIENCE;
 use super::intent::ReadMemberList;
+use super::list_watch::ListWatch;
 use super::waiting_log::{CALLED_BY_UNLISTED, WaitingLog};
-use crate::blocking::run_on;
 use crate::core::{Member, NodeId};
 use crate::formation::{ProbeResponder, Prober};
 use crate::identity::Identity;
@@ -33,42 +33,40 @@ const CALL_PATIENCE: Duration = Duration::from_millis(1500);
 /// The time between two log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Sets the id and the members of a node that joins. Refuses to bootstrap a cluster that exists.
+/// Sets the id and the members of a node that joins. Refuses to bootstrap a cluster that exists. Returns the list file if the
+/// node is about to form a cluster from it.
 pub(super) async fn settle(
     supervisor: &Supervisor,
     disk: DiskState,
     list_file: Option<ReadMemberList>,
     options: &mut NodeOptions,
     environment: &Environment,
-) -> Result<(), PrepareError> {
+) -> Result<Option<ListWatch>, PrepareError> {
     if disk.stage == Stage::Blank {
         // This comes before any advice that is meant for an empty node.
         supervisor.on_disk(|disk, dir| Ok(identity::refuse_orphans(disk, dir)?)).await?;
     }
     let mut others = options.members.clone();
-    let Some(own) = others.remove(&options.core.id) else { return Ok(()) };
+    let Some(own) = others.remove(&options.core.id) else { return Ok(None) };
     let others: Vec<String> = others.into_values().map(|member| member.address).collect();
     match decide::manual_start(disk, options.join, !others.is_empty(), list_file.is_some()) {
         ManualStart::Join => {
             (options.core.id, options.members) = ask_for_id(supervisor, &own, &others).await;
             options.members.insert(options.core.id, own);
+            return Ok(None);
         }
+        ManualStart::AsConfigured => return Ok(None),
         ManualStart::BootstrapUnlessClusterAnswers => {
             if let Some(address) = find_cluster(&own.address, &others, environment).await {
                 return Err(PrepareError::ClusterExists { address });
             }
-            if let Some(read_list) = list_file {
-                await_silence(supervisor, &read_list, &options.listen, own, &others).await?;
-            }
         }
-        ManualStart::BootstrapAfterSilence => {
-            if let Some(read_list) = list_file {
-                await_silence(supervisor, &read_list, &options.listen, own, &others).await?;
-            }
-        }
-        ManualStart::AsConfigured => {}
+        ManualStart::BootstrapAfterSilence => {}
     }
-    Ok(())
+    let Some(read_list) = list_file else { return Ok(None) };
+    let mut list = ListWatch::begin(supervisor, read_list).await;
+    await_silence(supervisor, &mut list, &options.listen, own, &others).await?;
+    Ok(Some(list))
 }
 
 /// Listens for calls until the `others` are there too. Fails if the list turns out to have been incomplete.
@@ -76,7 +74,7 @@ pub(super) async fn settle(
 /// After a call, it waits for another list, and does not end: a supervisor would repeat the start until the caller happens to be silent.
 async fn await_silence(
     supervisor: &Supervisor,
-    read_list: &ReadMemberList,
+    list: &mut ListWatch,
     listen: &str,
     own: Member,
     others: &[String],
@@ -85,11 +83,6 @@ async fn await_silence(
     let responder = ProbeResponder::begin(&supervisor.prober, listen, identity, own.context)
         .await
         .map_err(|source| StartError::Listen { address: listen.to_owned(), source })?;
-    let read = async || {
-        let read_list = Arc::clone(read_list);
-        run_on(&*supervisor.worker, move || read_list()).await.and_then(Result::ok)
-    };
-    let first_list = read().await;
     let quiet_at =
         supervisor.clock.now() + if others.is_empty() { LONE_LIST_PATIENCE } else { CALL_PATIENCE };
     let mut log = WaitingLog::default();
@@ -97,14 +90,14 @@ async fn await_silence(
         clock::sleep(&*supervisor.clock, PAUSE).await;
         let round = supervisor.prober.probe_all(others).await;
         let peers = round.peers();
-        let list = read().await;
+        let has_changed = list.has_changed(supervisor).await;
         let is_called = responder.is_called() && !crate::mutant!("founders-ignore-calls");
-        let has_grown = match &list {
+        let has_grown = match &list.last {
             Some(list) if others.is_empty() => list.len() != 1,
             Some(list) => list.len() > others.len() + 1,
             None => others.is_empty(),
         };
-        if has_grown || (is_called && list != first_list) {
+        if has_grown || has_changed {
             break Err(PrepareError::PartialList);
         }
         if peers.iter().any(|peer| peer.cluster.is_some()) {

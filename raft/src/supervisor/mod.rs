@@ -41,6 +41,7 @@ mod discovery;
 mod error;
 pub(crate) mod growth;
 mod intent;
+mod list_watch;
 mod manual_join;
 pub(crate) mod monitor;
 mod preflight;
@@ -107,6 +108,8 @@ pub(crate) struct Supervisor {
     origin: OnceLock<Origin>,
     /// Set if the process is asked to stop during a departure, which is not cancelled.
     is_stopping: AtomicBool,
+    /// Set if the member forms a cluster from a list file, without self-healing.
+    founders_list: Option<list_watch::ListWatch>,
     pub(crate) restore: Option<RestoreBackup>,
     pub(crate) voter_target: Arc<VoterTarget>,
 }
@@ -144,6 +147,7 @@ impl Supervisor {
             worker: blocking.worker("healing"),
             origin: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
+            founders_list: None,
             restore: None,
             voter_target: Arc::default(),
         }

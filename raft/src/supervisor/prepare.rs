@@ -81,12 +81,13 @@ pub(super) async fn prepare<P: Program>(
     }
     // The only member of a recovered cluster is its founder, even if it had joined the old one.
     options.join &= !is_recovered;
-    let supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
+    let mut supervisor = Supervisor::without_healing(&others, P::NAMING, dir, options, environment);
     if matches!(intent.members, Members::ByAddress) {
         let is_told_to_be_alone = options.members.len() == 1
             && decide::is_told_to_be_alone(disk, !others.is_empty(), is_told_to_recover);
         let list_file = if is_told_to_be_alone { None } else { intent.list_file };
-        manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
+        supervisor.founders_list =
+            manual_join::settle(&supervisor, disk, list_file, options, environment).await?;
     }
     Ok(supervisor)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Supervisor;
-use super::error::Failure;
+use super::error::{Failure, PrepareError};
 use super::intent::Intent;
 use super::monitor::Ending;
 use super::prepare::prepare;
@@ -84,7 +84,13 @@ async fn start<P: Program>(
         supervisor.discover(options, start_node).await
     } else {
         supervisor.check_before_start().await?;
-        start_node(options.clone()).await
+        let starting = start_node(options.clone());
+        let Some(list) = supervisor.founders_list.clone() else { return starting.await };
+        tokio::select! {
+            biased;
+            started = starting => started,
+            () = list.until_changed(supervisor) => Err(Failure::Prepare(PrepareError::PartialList)),
+        }
     }
 }
 

@@ -142,7 +142,7 @@ async fn ask_founder(
     match ask(Purpose::Formation { listed: listed.clone() }).await? {
         Answer::Empty { listed: its, origin, .. } if its == listed => Ok(origin),
         Answer::Empty { listed: its, .. } => Err(Reach::Refused(format!(
-            "it lists the members {its:?}, but {own} lists {listed:?}: make the lists equal"
+            "it lists the members {its:?}, but {own} lists {listed:?}: make the lists equal, and restart"
         ))),
         _ => Err(Reach::Unknown),
     }

@@ -153,7 +153,7 @@ async fn enter_cluster(
 ) -> Result<(Identity, Box<dyn Listener>), StartError> {
     if options.join && origin.is_some() {
         let reason = "the data directory contains a backup to restore; a restored node forms a cluster and cannot join \
-                   one";
+                   one. To go on with the backup, remove `join = true`, --join or --initial-cluster-state existing";
         return Err(StartError::Options(reason.to_owned()));
     }
     let mut listener = environment

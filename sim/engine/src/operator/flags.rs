@@ -251,8 +251,8 @@ impl<S: Service> Operator<'_, S> {
             self.pods.configure(pod, |it| (it.heals, it.has_list_file) = (heals, true));
             self.pods.set_list(pod, pods::list(restored.len()));
         }
-        // The cluster may be down at the first start, or for a while after it.
-        let is_down_at_first = self.random.chance(500);
+        // The cluster may be down at either start.
+        let (is_down_at_first, is_down_later) = (self.random.chance(500), self.random.chance(700));
         if is_down_at_first {
             running.iter().for_each(|pod| self.pods.stop(*pod));
         }
@@ -261,7 +261,7 @@ impl<S: Service> Operator<'_, S> {
         running.iter().for_each(|pod| self.pods.start(*pod));
         self.wait_for_leader(&running).await?;
         self.pass(PATIENCE_NS).await?;
-        if !is_down_at_first {
+        if is_down_later {
             running.iter().for_each(|pod| self.pods.stop(*pod));
         }
         self.start_restored(restored[1]);
