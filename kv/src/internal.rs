@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+pub use crate::backup::space::state_bytes;
 use bytes::Bytes;
 pub use kv_client::internal::{change_check, cluster_health, health};
 

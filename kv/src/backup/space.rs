@@ -28,13 +28,29 @@ impl StateSize {
         self.row_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
     }
 
-    /// The space for a member with this state: its snapshot and its store share the files, but each has the rows. A node also keeps
-    /// a part of its disk free, and needs some for its log.
+    /// Compresses the values as a store does.
+    fn of(versions: impl IntoIterator<Item = Result<Version, BackupError>>) -> Result<Self, BackupError> {
+        let mut size = Self::default();
+        for version in versions {
+            let version = version?;
+            let mut row = version.row();
+            if row.value.len() >= LARGE_VALUE_BYTES {
+                size.file_bytes += record::encode(row.stamp.position(), row.value).len() as u64;
+                row.value = &[0; CHECKSUM_BYTES];
+            }
+            size.add_row(row);
+        }
+        Ok(size)
+    }
+
+    /// A member's snapshot and its store share the files, but each has the rows.
+    fn on_disk(&self) -> u64 {
+        self.file_bytes + self.row_bytes + store_bytes(self.row_bytes)
+    }
+
+    /// The space for a member with this state. It also keeps a part of its disk free, and needs some for its log.
     fn of_member(&self, free_bytes: u64) -> u64 {
-        self.file_bytes
-            + self.row_bytes
-            + store_bytes(self.row_bytes)
-            + (free_bytes / 10).clamp(8 * MIB, 256 * MIB)
+        self.on_disk() + (free_bytes / 10).clamp(8 * MIB, 256 * MIB)
     }
 }
 
@@ -75,15 +91,16 @@ pub fn check_space<I: IntoIterator<Item = Result<Version, BackupError>>>(
     if (StateSize { row_bytes: 2 * backup_bytes, file_bytes: 0 }).of_member(free) <= free {
         return Ok(());
     }
-    let mut size = StateSize::default();
-    for version in versions()? {
-        let version = version?;
-        let mut row = version.row();
-        if row.value.len() >= LARGE_VALUE_BYTES {
-            size.file_bytes += record::encode(row.stamp.position(), row.value).len() as u64;
-            row.value = &[0; CHECKSUM_BYTES];
-        }
-        size.add_row(row);
-    }
+    let size = StateSize::of(versions()?)?;
     expect_space(&**disk, data_dir, "the restored member", size.of_member(free)).map_err(in_dir)
+}
+
+/// About how much of a member's disk these versions take.
+///
+/// # Errors
+/// The first one of `versions`.
+pub fn state_bytes(
+    versions: &mut dyn Iterator<Item = Result<Version, BackupError>>,
+) -> Result<u64, BackupError> {
+    Ok(StateSize::of(versions)?.on_disk())
 }

@@ -143,6 +143,13 @@ impl Changes {
 }
 
 impl Batch {
+    /// Whether it only deletes, or has the deletions with which a gap begins. A few puts can share the revisions of those.
+    pub(super) fn makes_room(&self) -> bool {
+        let mut changes = self.revisions.iter().flat_map(|it| &it.changes);
+        let begins_gap = self.after < self.gap_end && changes.any(|it| matches!(it, Change::Delete { .. }));
+        begins_gap || self.revisions.iter().all(|it| it.puts().next().is_none())
+    }
+
     /// Why no store could hold this, if that is so.
     #[must_use]
     pub fn fault(&self) -> Option<String> {

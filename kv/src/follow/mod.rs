@@ -320,8 +320,13 @@ impl Step {
         }
     }
 
-    /// A cut must be able to end on a full disk.
-    pub(crate) const fn growth(&self) -> Growth {
-        if matches!(self, Self::Copy(_)) { Growth::Grows } else { Growth::Frees }
+    /// A cut must be able to end on a full disk, and a full copy must get its source's deletes.
+    pub(crate) fn growth(&self) -> Growth {
+        match self {
+            Self::Copy(batch) if !batch.makes_room() || raft::mutant!("full-copy-never-deletes") => {
+                Growth::Grows
+            }
+            _ => Growth::Frees,
+        }
     }
 }

@@ -134,3 +134,17 @@ fn the_format_does_not_change() {
          01030001000000090a010104010a010105020a0101060a0101070a010108020a01010901780a01010a01780a01010b010101780a01010c01780201020700010000000000010102"
     );
 }
+
+#[test]
+fn a_full_copy_takes_the_deletes_of_its_source() {
+    let delete = Change::delete("a".into(), b"z", 4);
+    let growth = |gap_end, changes| {
+        let revisions = vec![Changes { revision: 5, changes }];
+        Step::Copy(Batch { after: 4, through: 5, gap_end, revisions, ..Batch::default() }).growth()
+    };
+    let mixed = [changes(5, &["k"]).changes, vec![delete.clone()]].concat();
+    assert_eq!(growth(0, vec![delete]), Growth::Frees);
+    assert_eq!(growth(9, mixed.clone()), Growth::Frees);
+    assert_eq!(growth(0, mixed), Growth::Grows);
+    assert_eq!(growth(9, changes(5, &["k"]).changes), Growth::Grows);
+}

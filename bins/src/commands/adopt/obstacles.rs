@@ -10,6 +10,7 @@ use raft::blocking::{Blocking, RealBlocking};
 use raft::clock::{RealClock, timeout};
 use raft::disk::{Disk, RealDisk, SharedDisk};
 use raft::net::{Net, RealNet};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::access::Access;
 use super::plan::{Plan, release};
@@ -155,18 +156,26 @@ pub(super) async fn in_cluster(etcd: &EtcdSettings, access: &Access) -> Result<V
     Ok(obstacles)
 }
 
-/// The other members that take no connection. Their ports for peers are those that this machine is sure to reach.
+/// The other members that do not answer. Their ports for peers are those that this machine is sure to reach.
 pub(super) async fn silent_members(status: &SourceStatus) -> Vec<Obstacle> {
     let mut silent = Vec::new();
     for member in status.members.iter().filter(|member| member.id != status.member) {
         let urls = member.peer_ur_ls.iter().filter(|url| url.starts_with("http"));
-        let connects = |url| timeout(&RealClock, CONNECT_TIMEOUT, RealNet.connect(split_url(url).1));
+        let connects = |url| timeout(&RealClock, CONNECT_TIMEOUT, await_reaction(split_url(url).1));
         let connections = join_all(urls.map(|url| connects(url.as_str()))).await;
         if !connections.is_empty() && !connections.iter().any(|it| matches!(it, Ok(Ok(_)))) {
             silent.push(Obstacle::SilentMember(member.name.clone()));
         }
     }
     silent
+}
+
+/// The kernel accepts connections for a process that hangs. One that runs answers this request, or closes the connection if it wants TLS.
+async fn await_reaction(address: &str) -> std::io::Result<()> {
+    let mut stream = RealNet.connect(address).await?;
+    stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
+    let _answer_or_reset = stream.read_u8().await;
+    Ok(())
 }
 
 fn existing_ancestor(path: &Path) -> &Path {

@@ -105,7 +105,8 @@ fn for_process(
     let script = write_file(out, "etcd.sh", &script)?;
     Ok(vec![
         format!(
-            "Stop etcd (process {pid}), and start it at its new port, as the same user. If a unit or a manifest starts it, run `raftkv \
+            "Stop etcd (process {pid}), and start it at its new port, as the same user. Only you can read the script, so as root use \
+             `runuser -u USER -- sh < SCRIPT`. If a unit or a manifest starts it, run `raftkv \
              adopt` with --unit or --manifest instead:\nsh {}",
             word(&script)
         ),

@@ -130,7 +130,7 @@ fn restore_import(
 /// A file whose checksum is right, if it has one.
 pub(crate) struct Import {
     pub(super) database: Database,
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// Signs tokens in the restored cluster. It is the same for all members, and nobody without the file knows it.
     pub(super) secret: Bytes,
 }

@@ -181,9 +181,12 @@ pub fn discard(disk: &SharedDisk, data_dir: &Path) -> Result<(), BackupError> {
 fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Entry>), BackupError> {
     let mut newest: Option<(&Member, Import, wal::Tail)> = None;
     let mut seen = BTreeMap::new();
+    let mut applied = Vec::new();
     for member @ Member { database, log } in members {
         let import = Import::open_copy(disk, database)?;
-        let tail = wal::read(disk, log, import.number(META, INDEX)?)?;
+        let index = import.number(META, INDEX)?;
+        applied.push((member, index));
+        let tail = wal::read(disk, log, index)?;
         let id = format!("{:x}", tail.member);
         let is_named = import.read("members", |pair| Some(pair.key == id))?.collect::<Result<Vec<_>, _>>()?;
         if !is_named.is_empty() && !is_named.contains(&true) {
@@ -212,8 +215,40 @@ fn newest(disk: &SharedDisk, members: &[Member]) -> Result<(Import, Vec<wal::Ent
     }
     let (member, import, tail) =
         newest.ok_or_else(|| unusable(Path::new(""), "no directory of etcd is given"))?;
+    expect_one_history(disk, (member, &import), &applied)?;
     expect_no_second_api(disk, member)?;
     Ok((import, tail.entries))
+}
+
+/// A restore can keep the ids of etcd's cluster and members, and begins a new log. A directory from before it would pass for the newest.
+/// `applied` has each member with the last entry in its database.
+fn expect_one_history(
+    disk: &SharedDisk,
+    (newest, import): (&Member, &Import),
+    applied: &[(&Member, u64)],
+) -> Result<(), BackupError> {
+    let newest_applied = import.number(META, INDEX)?;
+    let (mut agreeing, mut unknown) = (1, None);
+    let doubt = |other: &Member, relation: &str| {
+        let why = format!(
+            "its log {relation} that of {}. If etcd was restored, leave out each directory from before that; otherwise give only this one",
+            other.database.display()
+        );
+        unusable(&newest.database, why)
+    };
+    for (other, index) in applied.iter().filter(|(member, _)| member.log != newest.log) {
+        match wal::have_same_history(disk, [&newest.log, &other.log], newest_applied.min(*index))? {
+            Some(true) => agreeing += 1,
+            Some(false) => return Err(doubt(other, "has another history than")),
+            None => unknown = Some(other),
+        }
+    }
+    match unknown {
+        Some(other) if agreeing <= import.database.pairs("members")?.count() / 2 => {
+            Err(doubt(other, "is too far ahead to be compared with"))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn expect_no_second_api(disk: &SharedDisk, Member { database, log }: &Member) -> Result<(), BackupError> {

@@ -3,6 +3,7 @@
 //! A file is named `SEQUENCE-INDEX.wal`, after its first entry. It has frames: a length of 8 bytes in little endian, a [`Record`], and
 //! padding to a multiple of 8 bytes, whose size is in the length's highest byte. Each record has the CRC-32C of all data up to its own.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -20,6 +21,8 @@ const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
 const SECTOR_BYTES: usize = 512;
+/// How many entries of two logs are compared. One is too few: the first of each term is empty.
+const COMPARED_ENTRIES: u64 = 64;
 
 #[derive(Message)]
 struct Record {
@@ -98,6 +101,26 @@ pub(super) fn visit_after(
 ) -> Result<(), BackupError> {
     let mut pass_on = |entries: &mut Vec<Entry>| entries.drain(..).for_each(|entry| visit(&entry));
     Tail::default().add_files(disk, dir, index, &mut pass_on).map(drop)
+}
+
+/// Whether two logs have the same entries just before `committed`. `None` if they have no index there in common.
+pub(super) fn have_same_history(
+    disk: &SharedDisk,
+    dirs: [&Path; 2],
+    committed: u64,
+) -> Result<Option<bool>, BackupError> {
+    let [ours, theirs] = dirs.map(|dir| {
+        let mut entries = BTreeMap::new();
+        let mut keep = |entry: &Entry| {
+            if entry.index <= committed {
+                entries.insert(entry.index, (entry.term, crc32c::crc32c(&entry.data)));
+            }
+        };
+        visit_after(disk, dir, committed.saturating_sub(COMPARED_ENTRIES), &mut keep).map(|()| entries)
+    });
+    let (ours, theirs) = (ours?, theirs?);
+    let matches = ours.iter().filter_map(|(index, entry)| Some(theirs.get(index)? == entry));
+    Ok(matches.reduce(|all, one| all && one))
 }
 
 pub(super) fn read_file(disk: &SharedDisk, path: &Path) -> Result<Bytes, BackupError> {
@@ -207,4 +230,41 @@ fn is_torn(file: &[u8], start: usize, end: usize) -> bool {
     };
     let (first, rest) = record.split_at(record.len().min(SECTOR_BYTES - start % SECTOR_BYTES));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(|part| part.iter().all(|byte| *byte == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::sync::Arc;
+
+    use raft::disk::RealDisk;
+
+    use super::*;
+
+    fn log(indexes: RangeInclusive<u64>, data: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let name = format!("{:016x}-{:016x}.wal", 0, indexes.start());
+        let (mut file, mut crc) = (Vec::new(), 0);
+        for index in indexes {
+            let data = Entry { kind: 0, term: 2, index, data: data.into() }.encode_to_vec();
+            crc = crc32c::crc32c_append(crc, &data);
+            let record = Record { kind: ENTRY, crc, data: data.into() }.encode_to_vec();
+            let padding = record.len().next_multiple_of(8) - record.len();
+            file.extend((record.len() as u64 | (0x80 | padding as u64) << 56).to_le_bytes());
+            file.extend(record.into_iter().chain(vec![0; padding]));
+        }
+        std::fs::write(dir.path().join(name), file).unwrap();
+        dir
+    }
+
+    #[test]
+    fn a_log_from_before_a_restore_has_another_history() {
+        let disk: SharedDisk = Arc::new(RealDisk);
+        let restored = log(1..=9, "new");
+        for (other, expected) in
+            [(log(1..=50, "new"), Some(true)), (log(1..=50, "old"), Some(false)), (log(40..=50, "old"), None)]
+        {
+            assert_eq!(have_same_history(&disk, [other.path(), restored.path()], 9).unwrap(), expected);
+        }
+    }
 }

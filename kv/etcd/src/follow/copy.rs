@@ -138,6 +138,9 @@ impl<'a> Copier<'a> {
                 Err(format!("revision {through} was copied twice, and the second copy was ignored").into())
             }
             Err(ProposeError::TooLarge { bytes, .. }) => Err(too_large(last, bytes)),
+            Err(ProposeError::NoSpace(why)) => Err(Problem::Uncopyable(format!(
+                "revision {through} ({why}); enlarge this cluster's disks, or delete keys in the source and compact the source"
+            ))),
             Err(ProposeError::Failed(why)) => Err(format!("cannot copy revision {through}: {why}").into()),
         }
     }

@@ -36,6 +36,8 @@ const REST_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_secs(600);
 /// How many of this cluster's keys are read at a time.
 const PAGE_KEYS: u64 = 4_096;
+/// A snapshot and its state never take this many times the size of the snapshot.
+const AMPLE_FACTOR: u64 = 8;
 
 impl From<BackupError> for Problem {
     fn from(error: BackupError) -> Self {
@@ -162,6 +164,7 @@ impl Follower {
         // First, so that a change during the download is noticed.
         let users = session.users().await?.identity;
         raft::internal::task_step("follow/users-read").await;
+        let quota_bytes = self.quota_of_whole_copy(view).await;
         let (survey, import) = self.fetch_snapshot(session).await?;
         raft::internal::task_step("follow/snapshot-read").await;
         let (state, own) = (survey.state, view.revision);
@@ -186,6 +189,7 @@ impl Follower {
             Copier::new(self, None, Batch { after: own, gap_end, blank: survey.blank, ..Batch::default() });
         if gap_end > 0 && own > 1 && !raft::mutant!("gap-keeps-keys") {
             raft::sometimes!("follow/overtaken");
+            self.expect_room(&import, quota_bytes).await?;
             copier.additions = self.deletions(&import, own, gap_end).await?;
         }
         let mut versions = import.versions()?;
@@ -202,6 +206,34 @@ impl Follower {
         }
         copier.close(Revision::MAX).await?;
         copier.flush(state.revision).await
+    }
+
+    /// How much data this member can hold. `None` if it has no state that a failed load could spoil.
+    async fn quota_of_whole_copy(&self, view: &FollowView) -> Option<u64> {
+        let monitor = self.api.monitor();
+        if view.state.is_whole(view.revision) {
+            Some(monitor.quota_bytes(&monitor.status().await))
+        } else {
+            None
+        }
+    }
+
+    /// A copy that has begun to cross a gap cannot be promoted until it has ended. So it keeps its older state if the new one would not fit.
+    async fn expect_room(&self, import: &Import, quota_bytes: Option<u64>) -> Result<(), Problem> {
+        let Some(quota_bytes) = quota_bytes.filter(|quota| *quota < AMPLE_FACTOR * import.bytes) else {
+            return Ok(());
+        };
+        let mut versions = import.versions()?;
+        let needed =
+            import.bytes + self.on_worker(move || kv::internal::state_bytes(&mut versions)).await??;
+        if needed <= quota_bytes {
+            return Ok(());
+        }
+        Err(Problem::Uncopyable(format!(
+            "the source's snapshot, so this cluster keeps its older state. Its disks need {} MiB more; or delete keys in the source, \
+             and compact the source",
+            (needed - quota_bytes).div_ceil(1 << 20)
+        )))
     }
 
     /// Deletes the keys that the source has changed within the gap after revision `own`, in the first revisions of the gap.

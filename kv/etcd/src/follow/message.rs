@@ -21,7 +21,7 @@ pub(super) enum Message {
     CompareSettings,
     /// The answer is a `FrontReport`, or empty without a front. Release 0.3.0 refuses it.
     FrontReport,
-    /// A member asks its own follower whether the source accepts this login. The answer is 1 or 0, or empty if the source is silent.
+    /// Asks whether the source accepts this login. The answer is 1 or 0, or empty if the source is silent.
     CheckLogin(AuthenticateRequest),
     /// The leader copies the source's users again. Release 0.3.0 refuses it.
     CopyUsers,

@@ -168,6 +168,10 @@ impl Source {
                 other => other,
             };
         }
+        if header.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
+            // A restored etcd does not refuse a token from before, but waits until its log has reached that token's entry.
+            endpoint.set_token(None);
+        }
         let header = header.map_err(|status| {
             let endpoint = endpoint.name.to_string();
             if needs_login(&status) {

@@ -12,7 +12,7 @@ use kv::server::{Api, FollowView};
 use prost::Message as _;
 use raft::clock::Monotonic;
 use sha2::{Digest, Sha256};
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::problem::Refusal;
 use super::source::probe;
@@ -161,25 +161,39 @@ impl Session {
 /// Whether a login is accepted, if its password `matches` this cluster's hash or not.
 ///
 /// etcd 3.4 does not tell when a password changes. So its copy asks it at each login, and takes a new snapshot if the two disagree.
-pub(crate) async fn accepts_login(api: &Api, login: pb::AuthenticateRequest, matches: bool) -> bool {
-    let Some(view) = api.follow().view() else { return matches };
-    if view.state.phase != Phase::Following || view.state.users.is_none_or(is_counted) {
-        return matches;
+/// The hash alone decides only while the leader does not reach etcd either. Then an operator may have to promote the copy.
+pub(crate) async fn accepts_login(
+    api: &Api,
+    login: pb::AuthenticateRequest,
+    matches: bool,
+) -> Result<bool, Status> {
+    let Some(view) = api.follow().view() else { return Ok(matches) };
+    if view.state.phase != Phase::Following || !may_have_old_passwords(&view) {
+        return Ok(matches);
     }
-    let answer = ask_agent(api, Recipient::Own, Message::CheckLogin(login).encode()).await;
-    let Some(is_accepted) = answer.ok().and_then(|answer| Some(*answer.first()? == 1)) else {
-        return matches;
+    let ask_source = async |through, login| {
+        let answer = ask_agent(api, through, Message::CheckLogin(login).encode()).await;
+        Some(*answer.ok()?.first()? == 1)
+    };
+    let Some(is_accepted) = ask_source(Recipient::Own, login).await else {
+        // The leader does not get the password, because the members may talk without TLS.
+        return match ask_source(Recipient::Leader, pb::AuthenticateRequest::default()).await {
+            Some(_) => Err(Status::unavailable(
+                "this member cannot ask its source about the password; use another member",
+            )),
+            None => Ok(matches),
+        };
     };
     if is_accepted != matches {
         // If this gets lost, the next login asks again.
         let _ = ask_agent(api, Recipient::Leader, Message::CopyUsers.encode()).await;
     }
-    matches && is_accepted
+    Ok(matches && is_accepted)
 }
 
-/// Whether an identity comes from the source's own count of changes. Otherwise it is a hash, whose upper bits are random.
-const fn is_counted(identity: u64) -> bool {
-    identity >> 32 == WITH_REVISION >> 32
+/// Whether the copied users may have changed unnoticed. Their identity is then a hash with random upper bits, not the source's count.
+pub(super) fn may_have_old_passwords(view: &FollowView) -> bool {
+    view.state.users.is_some_and(|identity| identity & ENABLED != 0 && identity >> 32 != WITH_REVISION >> 32)
 }
 
 impl Follower {

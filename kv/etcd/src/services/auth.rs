@@ -88,7 +88,7 @@ impl auth_server::Auth for Auth {
         let hash = users.users().get(&name).and_then(|user| user.password()).map(str::to_owned);
         let is_right =
             passwords::verify(&self.1, password, hash, self.0.access().auth_settings().bcrypt_cost()).await?;
-        let is_right = Box::pin(crate::follow::accepts_login(&self.0, login, is_right)).await;
+        let is_right = Box::pin(crate::follow::accepts_login(&self.0, login, is_right)).await?;
         let caller = users.caller(&name).filter(|_| is_right);
         let caller = caller.ok_or(Error::of_auth(AuthError::WrongPassword))?;
         let token = self.0.access().token(caller).await.map_err(|error| status(&error))?;

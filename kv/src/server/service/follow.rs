@@ -116,6 +116,9 @@ pub enum ProposeError {
         /// The limit.
         limit: u64,
     },
+    /// The disks are too full for it.
+    #[error("{0}")]
+    NoSpace(Reason),
     /// This member does not lead, or the entry is refused. It may still be applied.
     #[error("{0}")]
     Failed(String),
@@ -135,7 +138,11 @@ pub async fn propose_step(api: &Api, step: &Step) -> Result<bool, ProposeError> 
         other => failed(&other),
     })?;
     let response = applied.await.map_err(|_| failed(&Reason::Stopped))?;
-    Ok(!matches!(response.map_err(|error| failed(&error))?, Response::Refused(_)))
+    let response = response.map_err(|error| match error.reason() {
+        reason @ Reason::NoSpace { .. } => ProposeError::NoSpace(reason.clone()),
+        _ => failed(&error),
+    })?;
+    Ok(!matches!(response, Response::Refused(_)))
 }
 
 /// Whether a client of etcd's API may change the members, as far as a source is concerned.

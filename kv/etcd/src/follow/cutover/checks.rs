@@ -114,7 +114,11 @@ impl Follower {
         };
         match self.ask_all(&[member], Message::CompareSettings).await {
             Ok(()) => Err(Obstacle::NotCompared { member, problem: first }),
-            Err((_, problem @ Problem::Member(_))) => Err(Obstacle::SettingsDiffer { member, problem }),
+            Err((_, problem @ Problem::Member(_))) => {
+                // It may have stopped instead.
+                self.expect_members_ready(false).await?;
+                Err(Obstacle::SettingsDiffer { member, problem })
+            }
             Err((_, problem)) => Err(Obstacle::NotCompared { member, problem }),
         }
     }

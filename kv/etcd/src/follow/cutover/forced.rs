@@ -10,9 +10,13 @@ use raft::core::NodeId;
 use super::machine::PAUSE_MAX;
 use super::obstacle::Obstacle;
 use super::response;
+use crate::follow::users::may_have_old_passwords;
 use crate::follow::{Follower, Message, Problem};
 use crate::proto::raftkvpb::switch_response::Outcome;
 use crate::proto::raftkvpb::{SwitchRequest, SwitchResponse};
+
+const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so this cluster has those of its last snapshot of etcd; \
+    set each one again that has changed since it began to follow";
 
 /// Opens a cluster that neither follows nor takes writes.
 pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
@@ -35,6 +39,9 @@ async fn force(api: &Api, request: SwitchRequest, mut plan: Vec<String>) -> Swit
         "the revision jumps by {REVISION_BUMP}, so all watches end and clients read their keys again"
     ));
     plan.push("the other side is not closed to writes: stop it, or keep its clients away from it".to_owned());
+    if api.follow().view().is_some_and(|view| may_have_old_passwords(&view)) {
+        plan.push(OLD_PASSWORDS.to_owned());
+    }
     if !request.accept_loss {
         return response(Outcome::NeedsConsent, plan);
     }

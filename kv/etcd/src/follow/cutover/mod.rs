@@ -48,7 +48,8 @@ const AT_A_STANDBY: [&str; 3] = [
 ];
 const LOCKED_OUT: &str = "this etcd refuses a login that carries an old token, so clients with a password must restart after \
     `raftkv cut back`; etcd 3.5 and later accept it";
-const OLD_CERTIFICATES: &str = "a client certificate of X.509 version 1 is refused, although etcd accepts it; `raftkv status` \
+const OLD_CERTIFICATES: &str = "unlike etcd, raftkv refuses a client certificate of X.509 version 1, of a CA, with an RSA key \
+    below 2048 bits, or with a critical extension such as certificatePolicies; `raftkv status` \
     counts the clients that a front refuses";
 const WITHOUT_USER: &str = "a client without a user, or whose certificate names none, is refused everything, also the status and the \
     list of members";
