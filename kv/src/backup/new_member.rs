@@ -167,7 +167,8 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
             LOCK_FILE | datadir::LOST_AND_FOUND | COPY_FILE | datadir::FORCED | datadir::FORCED_STAGED => {
                 true
             }
-            datadir::RESTORED_ALONE => true,
+            // A start makes its own certificates before it restores.
+            datadir::RESTORED_ALONE | datadir::FIXTURES => true,
             // A node that has only waited for a cluster has promised nothing.
             IDENTITY_FILE => {
                 identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))

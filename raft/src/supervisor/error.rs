@@ -197,7 +197,8 @@ pub enum PrepareError {
     /// Its restore was refused too often, and the cluster that has refused it may only be silent.
     #[error(
         "this member has found another cluster at its last starts, or another member that begins one. So it no longer tries to begin \
-         its own. Only one member may do that: stop all others, and move their data directories elsewhere, or there will be two clusters. \
+         its own. If that cluster works, join it with an empty data directory. To go on with the backup instead, on one member only, \
+         stop all others, and move their data directories elsewhere, or there will be two clusters. \
          Then delete {}, start this member, and add the others as new members",
         path.display()
     )]

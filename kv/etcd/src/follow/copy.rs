@@ -23,6 +23,9 @@ use crate::proto::mvccpb;
 
 pub(super) const JOB: &str = "copy";
 
+pub(super) const IF_FULL: &str = "enlarge this cluster's disks, or delete keys in the source and compact it. If the source's snapshot \
+    still does not fit beside the old data, start this cluster anew with empty data directories";
+
 /// An entry ends before it gets larger, unless it has only one revision.
 pub(super) const ENTRY_BYTES: usize = 512 << 10;
 
@@ -138,9 +141,9 @@ impl<'a> Copier<'a> {
                 Err(format!("revision {through} was copied twice, and the second copy was ignored").into())
             }
             Err(ProposeError::TooLarge { bytes, .. }) => Err(too_large(last, bytes)),
-            Err(ProposeError::NoSpace(why)) => Err(Problem::Uncopyable(format!(
-                "revision {through} ({why}); enlarge this cluster's disks, or delete keys in the source and compact the source"
-            ))),
+            Err(ProposeError::NoSpace(why)) => {
+                Err(Problem::Uncopyable(format!("revision {through} ({why}); {IF_FULL}")))
+            }
             Err(ProposeError::Failed(why)) => Err(format!("cannot copy revision {through}: {why}").into()),
         }
     }

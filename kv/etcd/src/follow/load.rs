@@ -21,7 +21,7 @@ use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{File, OpenMode, SharedDisk};
 
-use super::copy::{Copier, ENTRY_BYTES};
+use super::copy::{Copier, ENTRY_BYTES, IF_FULL};
 use super::{Follower, Problem, Session, leases};
 use crate::database::{Import, Survey, key_hash};
 use crate::proto::etcdserverpb::SnapshotRequest;
@@ -38,6 +38,7 @@ const REST_MAX: Duration = Duration::from_secs(600);
 const PAGE_KEYS: u64 = 4_096;
 /// A snapshot and its state never take this many times the size of the snapshot.
 const AMPLE_FACTOR: u64 = 8;
+const MARGIN_BYTES_MAX: u64 = 1 << 30;
 
 impl From<BackupError> for Problem {
     fn from(error: BackupError) -> Self {
@@ -70,10 +71,11 @@ impl Session {
                 let total = part.remaining_bytes.saturating_add(written + buffer.len() as u64);
                 // The member itself must not run out of space.
                 if total > free - free / 10 {
-                    let (total, free) = (total >> 20, free >> 20);
-                    return Err(failed(std::io::Error::other(format!(
-                        "it has {total} MiB, but only {free} MiB are free"
-                    ))));
+                    return Err(Problem::NoRoom {
+                        path: path.to_owned(),
+                        total_mib: total >> 20,
+                        free_mib: free >> 20,
+                    });
                 }
                 progress(written, total);
             }
@@ -131,7 +133,10 @@ impl Follower {
         };
         let downloaded = session.download((&disk, &path), &*self.worker, progress).await;
         self.notes().rest_ends = Some(self.clock.now() + (REST_FACTOR * self.since(began)).min(REST_MAX));
-        downloaded?;
+        downloaded.map_err(|problem| match problem {
+            Problem::NoRoom { .. } => Problem::Uncopyable(format!("the source ({problem}); {IF_FULL}")),
+            other => other,
+        })?;
         self.notes().activity = Some("is reading the source's snapshot".to_owned());
         let open = move || Import::open(&disk, &path).and_then(|import| Ok((import.survey()?, import)));
         Ok(self.on_worker(open).await??)
@@ -224,14 +229,14 @@ impl Follower {
             return Ok(());
         };
         let mut versions = import.versions()?;
-        let needed =
-            import.bytes + self.on_worker(move || kv::internal::state_bytes(&mut versions)).await??;
+        let state_bytes = self.on_worker(move || kv::internal::state_bytes(&mut versions)).await??;
+        // The quota also counts the log, and old data that waits for the next snapshot.
+        let needed = import.bytes + state_bytes + (quota_bytes / 4).min(MARGIN_BYTES_MAX);
         if needed <= quota_bytes {
             return Ok(());
         }
         Err(Problem::Uncopyable(format!(
-            "the source's snapshot, so this cluster keeps its older state. Its disks need {} MiB more; or delete keys in the source, \
-             and compact the source",
+            "the source's snapshot, so this cluster keeps its older state. It needs {} MiB more; {IF_FULL}",
             (needed - quota_bytes).div_ceil(1 << 20)
         )))
     }

@@ -1,6 +1,7 @@
 //! What can go wrong with the source.
 
 use std::error::Error;
+use std::path::PathBuf;
 
 use kv::internal::AskError;
 use tonic::{Code, Status};
@@ -47,6 +48,16 @@ pub enum Problem {
     /// The source has a revision that this cluster cannot store. Trying again does not help, and burdens the source.
     #[error("cannot copy {0}")]
     Uncopyable(String),
+    /// The source's snapshot does not fit on the disk.
+    #[error("cannot save the source's snapshot in {}: it has {total_mib} MiB, but only {free_mib} MiB are free", path.display())]
+    NoRoom {
+        /// The file.
+        path: PathBuf,
+        /// Its size.
+        total_mib: u64,
+        /// The free space.
+        free_mib: u64,
+    },
     /// The source has other users than this cluster, so its newer keys must wait for those.
     #[error("the source's users have changed")]
     UsersChanged,

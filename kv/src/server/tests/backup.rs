@@ -241,6 +241,8 @@ fn a_member_can_only_be_restored_into_an_empty_directory() {
         let in_use = backup::restore(&disk(), &path, &old.path().join("n1"), REVISION_BUMP);
         assert!(matches!(in_use, Err(BackupError::NotEmpty { .. })), "the directory of the old node");
         let dir = new.path().join("n1");
+        // A start with --auto-tls and --restore has made these certificates.
+        std::fs::create_dir_all(dir.join("fixtures/peer")).unwrap();
         backup::restore(&disk(), &path, &dir, REVISION_BUMP).unwrap();
         let twice = backup::restore(&disk(), &path, &dir, REVISION_BUMP);
         assert!(matches!(twice, Err(BackupError::NotEmpty { .. })));

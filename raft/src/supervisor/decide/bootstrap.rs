@@ -153,6 +153,7 @@ pub(crate) fn are_founders_present(others: usize, peers: &[ProbedPeer], rejectio
     peers.len() + rejections.len() >= others
         || peers.iter().any(|peer| peer.cluster.is_some())
         || mutant!("waiting-founder-deaf")
+        || mutant!("heal-forms-by-majority")
 }
 
 /// A cluster calls, and none answers at a listed address. Nothing says whether that cluster works.
