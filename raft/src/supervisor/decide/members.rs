@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::List;
-use crate::address::overlap;
+use crate::address::{overlap, split};
 use crate::core::{Change, Configuration, Member, NodeId};
 use crate::lineage::supersedes;
 use crate::transport::Probe;
@@ -180,7 +180,9 @@ impl Situation<'_> {
         let former = self.members_named(name);
         let is_added = former.iter().any(|(_, member)| {
             member.incarnation == node.incarnation
-                || (member.incarnation == 0 && overlap(&member.address, address))
+                || (member.incarnation == 0
+                    && overlap(&member.address, address)
+                    && !has_other_scheme(&member.address, address))
         });
         if is_added || !node.joining || !node.empty {
             return Vec::new();
@@ -201,6 +203,15 @@ impl Situation<'_> {
         };
         learners.into_iter().map(Change::Remove).chain([added]).collect()
     }
+}
+
+/// A learner that was added before its address moved to TLS, or away from it, is never reached.
+fn has_other_scheme(added: &str, listed: &str) -> bool {
+    let is_url = |address: &&str| address.contains("://");
+    let mut urls = split(added).filter(is_url).peekable();
+    urls.peek().is_some()
+        && split(listed).all(|it| is_url(&it))
+        && urls.all(|url| split(listed).all(|it| it != url))
 }
 
 #[cfg(test)]
@@ -355,6 +366,23 @@ mod tests {
         ];
         for (members, silent, expected) in cases {
             assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_learner_that_was_added_before_a_move_to_tls_is_added_again() {
+        for (added, listed, expected) in [
+            ("http://c:1", "https://c:1", "remove 4, add 9?"),
+            ("https://c:1", "https://c:1", ""),
+            ("c:1", "https://c:1", ""),
+            ("http://c:1", "c:1", ""),
+        ] {
+            let mut configuration = configuration("1a 2b 3c 4c?");
+            let learner = configuration.nodes.get_mut(&NodeId(4)).unwrap();
+            (learner.incarnation, learner.address) = (0, added.to_owned());
+            let changes =
+                judge(&configuration, &[3, 4], &[], |it| it.admission(("c", listed), &waiting(), NodeId(9)));
+            assert_eq!(text(changes), expected, "{added} {listed}");
         }
     }
 
