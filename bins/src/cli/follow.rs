@@ -108,7 +108,7 @@ pub(crate) struct CutArgs {
     #[arg(long)]
     pub(crate) skip_address_check: bool,
     /// Go on although this cluster has other certificates, rights or limits than the source
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub(crate) accept_differences: bool,
     #[command(flatten)]
     pub(crate) switch: SwitchArgs,

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kv::auth::Auth;
 use kv::follow::{Event, Phase};
 use kv::internal::{Recipient, ask_agent};
@@ -43,6 +44,11 @@ pub(super) struct SourceUsers {
 impl SourceUsers {
     pub(super) const fn is_enabled(self) -> bool {
         self.identity & ENABLED != 0
+    }
+
+    /// Whether these were copied last, also by release 0.3.0.
+    pub(super) fn are_those_of(self, view: &FollowView) -> bool {
+        view.state.users.is_some_and(|copied| copied | WITH_REVISION == self.identity | WITH_REVISION)
     }
 }
 
@@ -161,7 +167,7 @@ impl Session {
 /// Whether a login is accepted, if its password `matches` this cluster's hash or not.
 ///
 /// etcd 3.4 does not tell when a password changes. So its copy asks it at each login, and takes a new snapshot if the two disagree.
-/// The hash alone decides only while the leader does not reach etcd either. Then an operator may have to promote the copy.
+/// The hash alone decides only while no member reaches etcd. Then an operator may have to promote the copy.
 pub(crate) async fn accepts_login(
     api: &Api,
     login: pb::AuthenticateRequest,
@@ -176,13 +182,16 @@ pub(crate) async fn accepts_login(
         Some(*answer.ok()?.first()? == 1)
     };
     let Some(is_accepted) = ask_source(Recipient::Own, login).await else {
-        // The leader does not get the password, because the members may talk without TLS.
-        return match ask_source(Recipient::Leader, pb::AuthenticateRequest::default()).await {
-            Some(_) => Err(Status::unavailable(
+        // The others do not get the password, because the members may talk without TLS.
+        let members = api.follow().members().into_iter();
+        let asked =
+            members.map(|member| ask_source(Recipient::Member(member), pb::AuthenticateRequest::default()));
+        if join_all(asked).await.iter().any(Option::is_some) {
+            return Err(Status::unavailable(
                 "this member cannot ask its source about the password; use another member",
-            )),
-            None => Ok(matches),
-        };
+            ));
+        }
+        return Ok(matches);
     };
     if is_accepted != matches {
         // If this gets lost, the next login asks again.

@@ -56,9 +56,17 @@ impl Follower {
         self.expect_current_copy(session).await
     }
 
-    pub(super) async fn check_return(&self, session: &Session) -> Result<(), Obstacle> {
+    pub(super) async fn check_return(
+        &self,
+        session: &Session,
+        request: SwitchRequest,
+    ) -> Result<(), Obstacle> {
         self.expect_members_ready(false).await?;
         expect_no_alarm(session).await?;
+        // The way back replays only keys. A source that was restored meanwhile may have older users.
+        if !request.accept_loss && !session.users().await?.are_those_of(&self.view()) {
+            return Err(Obstacle::SourceHasOtherUsers);
+        }
         self.expect_equal(self.until_mirrored(self.view().revision)).await
     }
 

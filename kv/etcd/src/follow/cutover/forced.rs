@@ -104,6 +104,10 @@ impl Follower {
             }
         };
         let kept = format!("this cluster has the source's writes up to revision {revision}");
-        Ok(force(&self.api, request, vec![silence.to_string(), kept, loss]).await)
+        let mut plan = vec![silence.to_string(), kept, loss];
+        if *self.wants_snapshot.borrow() {
+            plan.push("this cluster was waiting for a snapshot, so it may lack the last changes of users and passwords".to_owned());
+        }
+        Ok(force(&self.api, request, plan).await)
     }
 }

@@ -161,7 +161,7 @@ impl Follower {
 
     async fn go_back(&self, request: SwitchRequest) -> Result<SwitchResponse, Obstacle> {
         let session = self.session().await?;
-        self.check_return(&session).await?;
+        self.check_return(&session, request).await?;
         let notices = self.notices_at_the_front(&session).await;
         if request.dry_run {
             return Ok(response(Outcome::Ready, notices));

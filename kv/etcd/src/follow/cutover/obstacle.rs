@@ -81,6 +81,11 @@ pub(super) enum Obstacle {
     SettingsDiffer { member: NodeId, problem: Problem },
     #[error("the source answers, but only raftkv 0.3.0 or later can be closed to writes; use `raftkv cut`")]
     SourceHasNoFence,
+    #[error(
+        "the source's users have changed since the cut, for example by a restore. Make its users, passwords and roles equal to this \
+         cluster's, and add --accept-differences"
+    )]
+    SourceHasOtherUsers,
     /// With the source's own summary.
     #[error("the source takes no writes itself: {0}")]
     SourceTakesNoWrites(String),
