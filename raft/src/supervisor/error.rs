@@ -197,9 +197,9 @@ pub enum PrepareError {
     /// Its restore was refused too often, and the cluster that has refused it may only be silent.
     #[error(
         "this member has found another cluster at its last starts, or another member that begins one. So it no longer tries to begin \
-         its own. If that cluster works, join it with an empty data directory. To go on with the backup instead, on one member only, \
-         stop all others, and move their data directories elsewhere, or there will be two clusters. \
-         Then delete {}, start this member, and add the others as new members",
+         its own. If that cluster works, join it with an empty data directory. To go on with the backup instead, stop all members that \
+         this one's restore has not named, and move their data directories elsewhere, or there will be two clusters. Then delete {}, \
+         also on the other named members, start these, and add the rest as new members",
         path.display()
     )]
     GivenUp {
