@@ -420,7 +420,7 @@ fn a_command_says_why_members_do_not_find_each_other() {
     std::fs::remove_file(&log).unwrap();
     let has_logged = |text| std::fs::read_to_string(&log).unwrap().contains(text);
     members.start_with_list(2, "--initial-cluster-file=list", &[]);
-    wait("m2 tries to form a cluster from its short list", || has_logged("make the lists equal"));
+    wait("m2 tries to form a cluster from its short list", || has_logged("waiting for all members to form"));
     std::fs::write(&list, &first).unwrap();
     wait("m2 notices that its list is corrected", || has_logged("has changed since the start"));
     members.kill(2);

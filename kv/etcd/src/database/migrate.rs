@@ -231,7 +231,8 @@ fn expect_one_history(
     let (mut agreeing, mut unknown) = (1, None);
     let doubt = |other: &Member, relation: &str| {
         let why = format!(
-            "its log {relation} that of {}. If etcd was restored, leave out each directory from before that; otherwise give only this one",
+            "its log {relation} that of {}, so one of them is outdated. Give only the directories of the members that etcd had at \
+             its end: after a restore or --force-new-cluster, an outdated log can be the longer one",
             other.database.display()
         );
         unusable(&newest.database, why)
