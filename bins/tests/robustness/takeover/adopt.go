@@ -57,6 +57,11 @@ func (m *machine) takeStep(command string) {
 		must(0, os.MkdirAll(last, 0o700))
 	case words[0] == "install" || words[0] == "cp":
 		m.write(last, m.read(words[len(words)-2]))
+	case words[0] == "systemd-run":
+		// It checks that the service can read these files.
+		for _, file := range words[slices.Index(words, "--bytes=0")+1:] {
+			must(os.ReadFile(file))
+		}
 	case words[0] != "systemctl":
 		fail("`raftkv adopt` has an unknown step: %s", command)
 	}
