@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::builder::Resettable::Reset;
+use clap::{ArgGroup, Args, Subcommand};
 
 use super::{EtcdOriginArgs, OfflineArgs, seconds_or_zero};
 
@@ -64,6 +65,10 @@ fn trimmed(items: &[String]) -> Vec<&str> {
 /// For several members, copy the new directory to each before any of them starts.
 #[derive(Debug, Args)]
 #[command(mut_arg("source", |arg| arg.env(None::<&str>).help("Client URLs of an etcd that still runs, instead of --from")))]
+// With --pid, the process tells the source's URL.
+#[command(group(ArgGroup::new("running").args(["source", "pid"]).multiple(true)))]
+#[command(mut_arg("source_cacert", |arg| arg.requires(Reset).requires("running")))]
+#[command(mut_arg("source_user", |arg| arg.requires(Reset).requires_all(["running", "source_password_file"])))]
 pub(crate) struct MigrateArgs {
     #[command(flatten)]
     pub(crate) offline: OfflineArgs,
