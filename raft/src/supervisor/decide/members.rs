@@ -67,13 +67,8 @@ impl Situation<'_> {
         let mut changes = Vec::new();
         for name in names {
             let members = self.members_named(&name);
-            let is_in_place = |member: &Member| {
-                self.list.get(&name).is_none_or(|listed| overlap(listed, &member.address))
-                    || crate::mutant!("heal-trusts-names")
-            };
-            let successor =
-                members.iter().rfind(|(id, member)| self.caught_up.contains(id) && is_in_place(member));
-            let (successor, ids) = (successor.map(|(id, _)| *id), members.iter().map(|(id, _)| *id));
+            let successor = self.successor_named(&name);
+            let ids = members.iter().map(|(id, _)| *id);
             let is_listed = self.list.contains_key(&name);
             if successor.is_none() && is_listed && !crate::mutant!("heal-removes-listed") {
                 continue;
@@ -97,6 +92,27 @@ impl Situation<'_> {
             changes.extend(gone.into_iter().map(Change::Remove).chain(promoted.map(Change::Promote)));
         }
         changes
+    }
+
+    /// The newest member of this name that has caught up, and may replace the silent ones.
+    ///
+    /// One at another address than the listed one may only have a copied name. But if no member has that address, the list may just
+    /// spell it in a new way. A learner then still counts, or it would never get its vote.
+    fn successor_named(&self, name: &str) -> Option<NodeId> {
+        let members = self.members_named(name);
+        let is_at_listed_address = |member: &Member| {
+            self.list.get(name).is_none_or(|listed| overlap(listed, &member.address))
+                || crate::mutant!("heal-trusts-names")
+        };
+        let is_address_new = !members.iter().any(|(_, member)| is_at_listed_address(member));
+        for (id, member) in members.into_iter().rev() {
+            let is_learner = !self.configuration.voters.contains(&id);
+            let is_in_place = is_at_listed_address(member) || (is_learner && is_address_new);
+            if is_in_place && self.caught_up.contains(&id) {
+                return Some(id);
+            }
+        }
+        None
     }
 
     /// The member that has caught up at the address of `former`, under another name.
@@ -322,6 +338,15 @@ mod tests {
     }
 
     #[test]
+    fn a_successor_gets_its_vote_although_the_list_has_respelt_its_address() {
+        let mut members = configuration("1a 2b 3c 4c?");
+        for id in [3, 4] {
+            members.nodes.get_mut(&NodeId(id)).unwrap().address = "10.0.0.3:1".to_owned();
+        }
+        assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), "remove 3, promote 4");
+    }
+
+    #[test]
     fn a_cluster_admits_nobody_beside_as_many_strangers() {
         let node = |cluster| Probe {
             member: NodeId(1),
@@ -409,9 +434,11 @@ mod tests {
 
     #[test]
     fn a_successor_gets_the_vote_of_a_member_that_was_removed_by_hand() {
-        let cases: [(&[&str], &str); 9] = [
+        let cases: [(&[&str], &str); 10] = [
             (&["1a 2b 3c 4c?", "1a 2b 4c?"], "promote 4"),
             (&["1a 2b 3c", "1a 2b 4c?"], "promote 4"),
+            // The first successor has lost its disk too.
+            (&["1a 2b 3c 4c?", "1a 2b 4c?", "1a 2b 5c?"], "promote 5"),
             (&["1a 2b 3c 4d 5e 6d? 7e?", "1a 2b 3c 6d? 7e?"], "promote 6, promote 7"),
             (&["1a 2b 3c 4d 5c?"], ""),
             // A fourth voter would enlarge the quorum.

@@ -30,9 +30,11 @@ impl Successors {
         for &learner in configuration.learners.difference(&configuration.joining) {
             let is_successor = match predecessor(learner, configuration, configuration, naming) {
                 Some(former) => configuration.voters.contains(&former),
-                None => {
-                    known.contains(&learner) || self.has_just_replaced_voter(learner, configuration, naming)
-                }
+                None if known.contains(&learner) => true,
+                // It may have replaced a successor that was lost before it voted.
+                None => self
+                    .just_replaced_by(learner, configuration, naming)
+                    .is_some_and(|former| self.last.voters.contains(&former) || known.contains(&former)),
             };
             if is_successor && !crate::mutant!("heal-forgets-successor") {
                 self.learners.insert(learner);
@@ -41,18 +43,19 @@ impl Successors {
         self.last = configuration.clone();
     }
 
-    /// Whether `learner` was added, and its predecessor removed, since the last look. If the operator has added it, as in etcd's runbook,
-    /// it has no name yet.
-    fn has_just_replaced_voter(
+    /// The predecessor of `learner`, if that was removed and `learner` was added since the last look. If the operator has added it, as in
+    /// etcd's runbook, it has no name yet, and does not count.
+    fn just_replaced_by(
         &self,
         learner: NodeId,
         configuration: &Configuration,
         naming: Naming,
-    ) -> bool {
-        let has_name =
-            configuration.nodes.get(&learner).is_some_and(|it| !(naming.read)(&it.context).is_empty());
-        let former = predecessor(learner, configuration, &self.last, naming);
-        has_name && !self.last.contains(learner) && former.is_some_and(|id| self.last.voters.contains(&id))
+    ) -> Option<NodeId> {
+        let name = (naming.read)(&configuration.nodes.get(&learner)?.context);
+        if name.is_empty() || self.last.contains(learner) {
+            return None;
+        }
+        predecessor(learner, configuration, &self.last, naming)
     }
 
     /// Promotes successors whose predecessors are gone, so that the number of voters is odd afterwards.
