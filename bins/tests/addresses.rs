@@ -299,7 +299,15 @@ fn members_move_one_at_a_time_and_all_at_once_under_writes() {
     members.add();
     members.renumber(3);
     post(&members.client(0), "cluster/member/add", &json!({ "peerURLs": members.peer_urls(3) })).unwrap();
-    members.start(3, &members.initial_cluster(), &["--initial-cluster-state=existing"]);
+    // Its list has a wrong address at first, and is corrected while it waits.
+    let list = members.dir.path().join("list");
+    std::fs::write(&list, format!("m0=http://{},m3={}", free_address(), members.peer_urls(3)[0])).unwrap();
+    members.start_with_list(3, "--initial-cluster-file=list", &["--initial-cluster-state=existing"]);
+    let log = members.dir.path().join("3.log");
+    wait("m3 waits", || {
+        std::fs::read_to_string(&log).unwrap().contains("waiting until the cluster has added")
+    });
+    std::fs::write(&list, members.initial_cluster()).unwrap();
     members.wait_until_listed();
 }
 

@@ -81,20 +81,20 @@ impl Prober {
     }
 
     /// The same for a leader that would add that node to its `cluster`. A node that is about to bootstrap takes this for a call.
-    pub(crate) async fn identify_for(&self, cluster: Option<u128>, address: &str) -> Result<Probe, String> {
-        self.ask_identity_for(cluster, address).await.map_err(|error| error.to_string())
-    }
-
-    async fn ask_identity(&self, address: &str) -> Result<Probe, DialError> {
-        self.ask_identity_for(None, address).await
-    }
-
-    async fn ask_identity_for(&self, cluster: Option<u128>, address: &str) -> Result<Probe, DialError> {
+    pub(crate) async fn identify_for(
+        &self,
+        cluster: Option<u128>,
+        address: &str,
+    ) -> Result<Probe, DialError> {
         let hello = Hello { cluster, ..Hello::anonymous(NO_ID, NO_ID, Purpose::Probe) };
         match self.ask(address, &hello).await? {
             Answer::Probed(probe) => Ok(probe),
             _ => Err(DialError::Mismatch(INVALID.to_owned())),
         }
+    }
+
+    async fn ask_identity(&self, address: &str) -> Result<Probe, DialError> {
+        self.identify_for(None, address).await
     }
 
     /// See [`find`].

@@ -15,6 +15,12 @@ use crate::clock;
 /// The time between two readings.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// `None` if the file cannot be read.
+pub(super) async fn read_now(supervisor: &Supervisor, read: &ReadMemberList) -> Option<List> {
+    let read = Arc::clone(read);
+    run_on(&*supervisor.worker, move || read()).await?.ok()
+}
+
 #[derive(Clone)]
 pub(super) struct ListWatch {
     read: ReadMemberList,
@@ -33,8 +39,7 @@ impl ListWatch {
 
     /// Reads the file again. It may be read while it is written, so another list counts when it was read twice.
     pub(super) async fn has_changed(&mut self, supervisor: &Supervisor) -> bool {
-        let read = Arc::clone(&self.read);
-        let list = run_on(&*supervisor.worker, move || read()).await.and_then(Result::ok);
+        let list = read_now(supervisor, &self.read).await;
         let is_settled = list.is_some() && list == self.last;
         self.last = list;
         is_settled && self.last != self.first && !crate::mutant!("founder-ignores-list")

@@ -11,11 +11,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Supervisor;
-use super::decide::{self, DiskState, ManualStart, NO_ID, Stage};
+use super::decide::{self, DiskState, List, ManualStart, NO_ID, Stage};
 use super::error::PrepareError;
 use super::growth::LONE_LIST_PATIENCE;
 use super::intent::ReadMemberList;
-use super::list_watch::ListWatch;
+use super::list_watch::{self, ListWatch};
 use super::waiting_log::{CALLED_BY_UNLISTED, WaitingLog};
 use crate::core::{Member, NodeId};
 use crate::formation::{ProbeResponder, Prober};
@@ -51,7 +51,7 @@ pub(super) async fn settle(
     let others: Vec<String> = others.into_values().map(|member| member.address).collect();
     match decide::manual_start(disk, options.join, !others.is_empty(), list_file.is_some()) {
         ManualStart::Join => {
-            (options.core.id, options.members) = ask_for_id(supervisor, &own, &others).await;
+            (options.core.id, options.members) = ask_for_id(supervisor, &own, &others, list_file).await;
             options.members.insert(options.core.id, own);
             return Ok(None);
         }
@@ -92,12 +92,7 @@ async fn await_silence(
         let peers = round.peers();
         let has_changed = list.has_changed(supervisor).await;
         let is_called = responder.is_called() && !crate::mutant!("founders-ignore-calls");
-        let has_grown = match &list.last {
-            Some(list) if others.is_empty() => list.len() != 1,
-            Some(list) => list.len() > others.len() + 1,
-            None => others.is_empty(),
-        };
-        if has_grown || has_changed {
+        if has_changed || may_lack_founders(others.len(), list.last.as_ref()) {
             break Err(PrepareError::PartialList);
         }
         if peers.iter().any(|peer| peer.cluster.is_some()) {
@@ -124,6 +119,16 @@ async fn await_silence(
     result
 }
 
+/// Whether the list file, as it is `now`, speaks against a cluster with only so many `others`. The file may have been completed before
+/// the [`ListWatch`] began. A lone founder serves at once, so for it any doubt counts, even a file that cannot be read.
+fn may_lack_founders(others: usize, now: Option<&List>) -> bool {
+    if others == 0 {
+        now.is_none_or(|list| list.len() != 1)
+    } else {
+        now.is_some_and(|list| list.len() > others + 1)
+    }
+}
+
 /// One of `others` where a member of a cluster answers quickly. A slower one refuses the bootstrap itself.
 async fn find_cluster(own: &str, others: &[String], environment: &Environment) -> Option<String> {
     let options = PeerOptions { connect_timeout: PAUSE, handshake_timeout: PAUSE, ..PeerOptions::default() };
@@ -137,13 +142,15 @@ async fn ask_for_id(
     supervisor: &Supervisor,
     own: &Member,
     others: &[String],
+    list_file: Option<ReadMemberList>,
 ) -> (NodeId, BTreeMap<NodeId, Member>) {
+    let mut others = others.to_vec();
     let mut logged = None;
     loop {
         let mut id = None;
         let mut members = BTreeMap::new();
         let mut reasons = Vec::new();
-        for peer in others {
+        for peer in &others {
             match supervisor.prober.find(peer, &own.address).await {
                 Ok(Found { by, member }) => {
                     // A member that is behind may still have the id of a former self.
@@ -172,5 +179,11 @@ async fn ask_for_id(
             );
         }
         clock::sleep(&*supervisor.clock, PAUSE).await;
+        // The operator may correct the file while this node waits.
+        if let Some(read) = &list_file
+            && let Some(list) = list_watch::read_now(supervisor, read).await
+        {
+            others = list.into_values().filter(|listed| !address::overlap(listed, &own.address)).collect();
+        }
     }
 }

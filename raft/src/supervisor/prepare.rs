@@ -171,22 +171,8 @@ async fn check_founders(
     let is_forced = found.is_forced_to_bootstrap(intent.recover);
     let lists_only_itself = matches!(intent.members, Members::ByAddress) && options.members.len() == 1;
     let order = decide::lone_order(disk, is_forced, lists_only_itself);
-    let has_left_out = !intent.left_out.addresses.is_empty();
-    let is_restored_alone = matches!(
-        intent.members,
-        Members::SelfHealing(SelfHealing { bootstrap: BootstrapIntent::RestoredAlone, .. })
-    );
-    let leaves_members_out =
-        order == Some(LoneOrder::OnlyFounder) || has_left_out || (is_restored_alone && disk.has_backup);
-    if leaves_members_out && found.stays_refused(intent.recover) {
-        let given_up = PrepareError::GivenUp { path: options.data_dir.join(FORCED) };
-        if !is_restored_alone || intent.others.is_empty() {
-            return Err(given_up);
-        }
-        tracing::warn!(
-            "{given_up}. It still joins a cluster that another member begins with the same backup"
-        );
-        return Ok(LoneVerdict::Refused);
+    if found.stays_refused(intent.recover) && leaves_members_out(intent, disk, order) {
+        return give_up(intent, options);
     }
     if intent.recover.is_some() && found.is_bootstrap_given_up() {
         tracing::warn!(
@@ -198,7 +184,7 @@ async fn check_founders(
     let list = LoneList {
         // A restore that names one member of a longer file has dropped that file from the intent.
         is_file: intent.list_file.is_some() || (lists_only_itself && intent.left_out.is_current),
-        has_left_out,
+        has_left_out: !intent.left_out.addresses.is_empty(),
     };
     let verdict = match order {
         Some(_) => {
@@ -220,6 +206,31 @@ async fn check_founders(
         );
     }
     Ok(verdict)
+}
+
+/// Whether the member heals itself, and its restore has named only it.
+const fn is_restored_alone(intent: &Intent) -> bool {
+    matches!(
+        intent.members,
+        Members::SelfHealing(SelfHealing { bootstrap: BootstrapIntent::RestoredAlone, .. })
+    )
+}
+
+/// Whether a restore makes this member begin a cluster without all listed members, although nobody has forced that.
+fn leaves_members_out(intent: &Intent, disk: DiskState, order: Option<LoneOrder>) -> bool {
+    order == Some(LoneOrder::OnlyFounder)
+        || !intent.left_out.addresses.is_empty()
+        || (is_restored_alone(intent) && disk.has_backup)
+}
+
+/// Such a restore was refused too often. The member ends, unless self-healing can still let it join the others.
+fn give_up(intent: &Intent, options: &NodeOptions) -> Result<LoneVerdict, PrepareError> {
+    let given_up = PrepareError::GivenUp { path: options.data_dir.join(FORCED) };
+    if !is_restored_alone(intent) || intent.others.is_empty() {
+        return Err(given_up);
+    }
+    tracing::warn!("{given_up}. It still joins a cluster that another member begins with the same backup");
+    Ok(LoneVerdict::Refused)
 }
 
 /// The answers of the members that a restore has left out, without those that have joined the restored cluster.
