@@ -169,6 +169,8 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
             }
             // A start makes its own certificates before it restores.
             datadir::RESTORED_ALONE | datadir::FIXTURES => true,
+            // With `--log-outputs`, it has begun its log there.
+            name if Path::new(name).extension().is_some_and(|it| it == "log") => true,
             // A node that has only waited for a cluster has promised nothing.
             IDENTITY_FILE => {
                 identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))

@@ -37,6 +37,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -185,7 +186,30 @@ impl SledOptions {
     }
 }
 
+/// sled starts its threads with the first store of a process. If it gets none, it waits for ever, and reports no error.
+fn expect_threads() -> std::io::Result<()> {
+    /// More than one, because other parts of the node start theirs meanwhile.
+    const THREADS: usize = 4;
+    static HAS_THREADS: AtomicBool = AtomicBool::new(cfg!(madsim));
+    if HAS_THREADS.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    let all_started = Mutex::new(());
+    std::thread::scope(|scope| {
+        let _starting = all_started.lock();
+        let start =
+            |_| std::thread::Builder::new().spawn_scoped(scope, || drop(all_started.lock())).map(drop);
+        (0..THREADS).try_for_each(start)
+    })
+    .map_err(|error| {
+        std::io::Error::other(format!("cannot start threads; raise `ulimit -u` or TasksMax: {error}"))
+    })?;
+    HAS_THREADS.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
 fn open_db(dir: &Path, options: &SledOptions) -> sled::Result<sled::Db> {
+    expect_threads()?;
     let config = sled::Config::new()
         .path(dir)
         .cache_capacity((options.cache_bytes / 2).max(CACHE_BYTES_MIN))
