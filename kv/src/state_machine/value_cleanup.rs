@@ -192,14 +192,18 @@ impl ValueCleanup {
 
         let is_ready = |file: &ValueFile| can_rewrite(file, version);
         let damaged = || files.iter().filter(|file| file.is_damaged());
-        let Some(spare_bytes) = room.spare_bytes.checked_sub(damaged().map(|file| live(file)).sum()) else {
-            let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;
-
-            let frees_links = !raft::mutant!("damaged-link-kept");
-            return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
-        };
         // The old files are freed only by the next snapshot, which needs space for the rows.
         let row_bytes = blocks.sizes().live_bytes;
+        let repair_bytes: u64 = damaged().map(|file| live(file)).sum();
+        // The scrub may find a further damaged file, and no snapshot is written before that is repaired too.
+        let kept_bytes =
+            if raft::mutant!("repairs-take-last-space") { 0 } else { row_bytes.max(files.largest_bytes()) };
+        if damaged().next().is_some() && repair_bytes + kept_bytes > room.spare_bytes {
+            let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;
+            let frees_links = !raft::mutant!("damaged-link-kept");
+            return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
+        }
+        let spare_bytes = room.spare_bytes - repair_bytes;
         let intact_bytes_max = if room.is_low {
             // The cleanup reserve has room for the rows with a margin, and for one file. A larger file would make it grow.
             spare_bytes.saturating_sub(store_bytes(row_bytes)).min(files.largest_bytes())
@@ -263,12 +267,23 @@ impl ValueCleanup {
             replaced => replaced?,
         }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
-        // What is left of a lost value may be another name of its file.
-        for file in group.iter().filter(|file| *frees_links && file.lacking().is_empty()) {
+        for file in group.iter().filter(|file| *frees_links && !may_be_linked_as_remains(file, blocks)) {
             blocks.value_dir().give_up(file.number);
         }
         Ok(Some(step_bytes as u64))
     }
+}
+
+/// Whether the file has a lost value whose bytes could not be read. Its [remains](crate::store::values::Remains) are then another name of
+/// the file, and may be readable again one day.
+fn may_be_linked_as_remains(file: &ValueFile, blocks: &Blocks) -> bool {
+    let lost = file.lacking();
+    if lost.is_empty() {
+        return false;
+    }
+    let linked = blocks.value_dir().remains.unreadable();
+    let is_linked = |slot| linked.iter().any(|(position, _)| *position == file.table.position(slot));
+    lost.into_iter().any(|(slot, _)| is_linked(slot)) || raft::mutant!("lost-value-keeps-link")
 }
 
 /// Release 0.2.0 takes a hole for damage, and gives up its store.

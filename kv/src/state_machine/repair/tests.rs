@@ -140,29 +140,51 @@ fn a_compacted_value_is_served_to_other_members_while_it_is_on_disk() {
     assert_eq!(member.reader.holding(b"k", at(4)).unwrap(), Holding::Unknown);
 }
 
+/// Damages two value files that a snapshot links, and repairs them. The spare space lacks so many of their sizes, beside the room that
+/// must stay. Returns whether each link is freed.
+fn links_freed_by_repairs(missing_files: u64, damage: impl Fn(&ValueFile, &ValueDir)) -> (Member, Vec<bool>) {
+    let mut member = Member::new(0, None);
+    let other = Operation::Put(Put::new("other", VALUE));
+    member.machine.apply(&[entry(4, CommandBody::of(other))]).unwrap();
+    member.machine.begin_checkpoint().run().unwrap();
+    let mut links = Vec::new();
+    let mut bytes = 0;
+    for file in member.reader.value_files().1.iter() {
+        links.push(file.path().with_extension("link"));
+        std::fs::hard_link(file.path(), links.last().unwrap()).unwrap();
+        std::fs::write(file.path(), "damaged").unwrap();
+        damage(file, &member.reader.value_files().0);
+        bytes = file.table.bytes();
+    }
+    let cleanup = member.machine.cleanup().unwrap();
+    let kept_bytes = member.reader.blocks().sizes().live_bytes.max(bytes);
+    while cleanup.step(kept_bytes + 2 * bytes - missing_files * bytes).unwrap().is_some() {}
+    assert_eq!(member.reader.value_stats().damaged_files, 0);
+    let freed = links.iter().map(|link| link.metadata().unwrap().len() == 0).collect();
+    (member, freed)
+}
+
 #[test]
 fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_otherwise() {
-    for (spare_files, is_freed) in [(1, true), (2, false)] {
-        let mut member = Member::new(0, None);
-        let other = Operation::Put(Put::new("other", VALUE));
-        member.machine.apply(&[entry(4, CommandBody::of(other))]).unwrap();
-        member.machine.begin_checkpoint().run().unwrap();
-        let (mut links, mut bytes) = (Vec::new(), 0);
-        for file in member.reader.value_files().1.iter() {
-            links.push(file.path().with_extension("link"));
-            std::fs::hard_link(file.path(), links.last().unwrap()).unwrap();
-            std::fs::write(file.path(), "damaged").unwrap();
+    for (missing_files, expected) in [(2, [true, true]), (1, [true, false]), (0, [false, false])] {
+        let (member, freed) = links_freed_by_repairs(missing_files, |file, _| {
             file.repair(0, Repair::Done(record::encode(file.table.position(0), VALUE).into()));
-            bytes = file.table.bytes();
-        }
-        let cleanup = member.machine.cleanup().unwrap();
-        while cleanup.step(spare_files * bytes).unwrap().is_some() {}
-        assert_eq!(member.reader.value_stats().damaged_files, 0);
-        let sizes: Vec<u64> = links.iter().map(|link| link.metadata().unwrap().len()).collect();
-        assert_eq!(sizes, [if is_freed { 0 } else { 7 }, 7]);
+        });
+        assert_eq!(freed, expected, "{missing_files}");
         let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
         assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 2]);
     }
+}
+
+#[test]
+fn a_file_with_a_lost_value_is_freed_too_unless_its_bytes_may_become_readable() {
+    assert_eq!(links_freed_by_repairs(2, |file, _| file.repair(0, Repair::Lost)).1, [true, true]);
+    let (_, freed) = links_freed_by_repairs(2, |file, dir| {
+        let place = Place { path: file.path().to_owned(), bytes: file.table.place(0) };
+        dir.remains.keep_unreadable(file.table.position(0), &[place]).unwrap();
+        file.repair(0, Repair::Lost);
+    });
+    assert_eq!(freed, [false, false]);
 }
 
 #[test]
