@@ -89,9 +89,11 @@ pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
             server.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(4 * WINDOW_BYTES);
         Ok(Endpoint::new(url, server.connect_with_connector_lazy(Connector(net.clone(), address.to_owned()))))
     };
-    let source = Source::new(urls.into_iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
-    Ok(Arc::new(match args.source_user.clone().zip(args.source_password_file.as_deref()) {
-        Some((name, file)) => source.with_user(name, read_password(file)?),
-        None => source,
-    }))
+    let mut source =
+        Source::new(urls.into_iter().map(endpoint).collect::<Result<_, _>>()?, Arc::new(RealClock));
+    if let Some((name, file)) = args.source_user.clone().zip(args.source_password_file.clone()) {
+        source = source.with_user(name, read_password(&file)?);
+        etcd::internal::set_password_reader(&mut source, move || read_password(&file).ok());
+    }
+    Ok(Arc::new(source))
 }

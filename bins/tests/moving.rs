@@ -211,7 +211,7 @@ fn expect_dismissal(node: &Single) {
 fn a_copy_that_cannot_log_in_refuses_strangers() {
     let first = Single::started(&[]);
     expect(&first, "put k 1", 0, "");
-    let copy = Single::started(&[&source(&first)]);
+    let mut copy = Single::started(&[&source(&first)]);
     wait_for(&copy, "status", "the hashes were equal");
     for (method, request) in [
         ("user/add", r#"{"name": "root", "password": "p"}"#),
@@ -223,6 +223,13 @@ fn a_copy_that_cannot_log_in_refuses_strangers() {
     let read = || copy.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).body;
     run(eventually("the copy refuses", || ready(read().contains("user name is empty"))));
     wait_for(&copy, "status", "--source-user");
+
+    let password_file = copy.path("password");
+    std::fs::write(&password_file, "outdated").unwrap();
+    copy.start(&[&source(&first), "--source-user=root", &format!("--source-password-file={password_file}")]);
+    wait_for(&copy, "status", "authentication failed");
+    std::fs::write(&password_file, "p").unwrap();
+    wait_for(&copy, "status", "the hashes were equal");
 
     let empty_copy = Single::started(&[&source(&first)]);
     let learner = format!(r#"{{"peerURLs": ["http://{}"], "isLearner": true}}"#, empty_copy.spare);
@@ -242,6 +249,24 @@ fn status_warns_of_a_front_whose_clients_do_not_reach_this_cluster() {
     node.start(&[&flags[0], &flags[1]]);
     expect(&node, "status", 1, "the front of node 1 holds its clients");
     expect(&node, "status", 1, "is not healthy: it has a front that holds its clients");
+}
+
+#[test]
+fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
+    let mut old = Single::started(&[]);
+    let mut node = Single::new();
+    node.start(&[&source(&old), &format!("--front=http://{}", node.spare)]);
+    wait_for(&node, "status", "the hashes were equal");
+    old.start(&[&source(&node)]);
+    wait_for(&old, "status", "start the side that is to take writes without --source");
+    old.start(&[]);
+    expect(&old, "put k 1", 0, "");
+    expect(&node, "cut --skip-address-check", 0, "takes writes");
+
+    old.process = None;
+    std::fs::remove_dir_all(old.path("data")).unwrap();
+    old.start(&[]);
+    run(eventually("it has a mark", || ready(old.post("lease/leases", "", "{}").body.contains("\"ID\""))));
 }
 
 #[test]

@@ -20,3 +20,8 @@ pub fn note_settings_read(front: &Front, has_read: bool) {
 pub fn set_entropy(source: &mut Source, entropy: Entropy) {
     source.entropy = entropy;
 }
+
+/// Makes `source` call `read` for a new password whenever its login is refused.
+pub fn set_password_reader(source: &mut Source, read: impl Fn() -> Option<String> + Send + Sync + 'static) {
+    source.read_password = Some(Box::new(read));
+}

@@ -32,6 +32,8 @@ pub struct KvReader {
     mark: Arc<VersionMark>,
     /// Whether the users in the state are recent enough to judge callers. See [`gated`](Self::gated).
     knows_rights: Arc<AtomicBool>,
+    /// Whether the store that this cluster copies has authentication, as far as this member has seen.
+    source_has_users: Arc<AtomicBool>,
     /// Values of this length go to value files.
     pub(super) value_bytes_min: usize,
 }
@@ -61,7 +63,13 @@ pub struct HistoryHash {
 impl KvReader {
     pub(crate) fn new(shared: Arc<Shared>, mark: VersionMark) -> Self {
         let value_bytes_min = shared.lock().versions.blocks.value_dir().value_bytes_min;
-        Self { shared, mark: Arc::new(mark), knows_rights: Arc::new(true.into()), value_bytes_min }
+        Self {
+            shared,
+            mark: Arc::new(mark),
+            knows_rights: Arc::new(true.into()),
+            source_has_users: Arc::default(),
+            value_bytes_min,
+        }
     }
 
     /// A reader that refuses all callers but the cluster itself, until [`open_gate`](Self::open_gate) is called on it or a clone.
@@ -79,12 +87,31 @@ impl KvReader {
 
     /// The users and roles by which callers are judged.
     pub(crate) fn auth_for_callers(&self) -> Result<Arc<Auth>, AuthError> {
+        if self.may_judge_callers() { Ok(self.auth()) } else { Err(AuthError::Behind) }
+    }
+
+    /// The same for the cluster's own work, which goes on while a copy waits for the users of its source.
+    pub(crate) fn auth_for_cluster(&self) -> Result<Arc<Auth>, AuthError> {
         if self.knows_rights() { Ok(self.auth()) } else { Err(AuthError::Behind) }
+    }
+
+    pub(crate) fn set_source_has_users(&self, has_users: bool) {
+        self.source_has_users.store(has_users, Ordering::Release);
+    }
+
+    /// A copy without authentication must serve nobody once its source has enabled that.
+    fn may_judge_callers(&self) -> bool {
+        let is_too_open = self.source_has_users.load(Ordering::Acquire) && !self.auth().is_enabled();
+        self.knows_rights() && !is_too_open
     }
 
     /// Call it before the state is read, which then is at least as new as when the gate opened.
     fn pass_gate(&self, caller: &Caller) -> Result<(), Refusal> {
-        if self.knows_rights() || *caller == Caller::Cluster { Ok(()) } else { Err(AuthError::Behind.into()) }
+        if self.may_judge_callers() || *caller == Caller::Cluster {
+            Ok(())
+        } else {
+            Err(AuthError::Behind.into())
+        }
     }
 
     /// The cluster version that this member has applied. It never falls while the node runs.

@@ -40,10 +40,11 @@ impl Follower {
         let keeps_mark = |view: &FollowView| {
             (self.setup.front.is_some() && view.state.phase == Phase::TookOver).then_some(())
         };
-        let jobs: [BoxFuture<'_, Infallible>; 14] = [
+        let jobs: [BoxFuture<'_, Infallible>; 15] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
             Box::pin(self.outlast_switches()),
+            Box::pin(self.guard_open_copy()),
             Box::pin(self.job(upkeep::BEGIN, may_begin, || self.begin())),
             Box::pin(self.job(copy::JOB, leads(copies), || self.copy())),
             Box::pin(self.job(upkeep::POLL, polls, || self.poll())),

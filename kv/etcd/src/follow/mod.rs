@@ -5,7 +5,8 @@
 //! | file | job | who, and when |
 //! |---|---|---|
 //! | `copy`, `load` | proposes the source's revisions, from a watch or from a snapshot | the leader, while it follows |
-//! | `upkeep`, `users` | begins to follow; copies compactions and users | the leader |
+//! | `upkeep` | begins to follow; copies compactions | the leader |
+//! | `users` | copies the users; refuses clients until then | the leader; each member |
 //! | `hashes` | compares the two histories | the leader |
 //! | `mirror`, `transactions` | replays this cluster's revisions into the source | the leader, on the way back |
 //! | `leases` | copies leases in both directions; keeps those of the source alive | the leader; each member |

@@ -19,9 +19,23 @@ impl Follower {
     pub(super) async fn keep_source_marked(&self) -> Result<(), Problem> {
         loop {
             // A source that is gone for good is no problem.
-            let _ = async { self.restore_mark(&self.session().await?).await }.await;
+            let _ = async { self.restore_mark(&self.outdated_source().await?).await }.await;
             self.sleep(PAUSE).await;
         }
+    }
+
+    /// A session with the source after a cut. A restore can give the source another id. It is refused then, but is as outdated as before,
+    /// and a front without a member knows no id. So whatever store stands behind this member's front gets a mark.
+    pub(super) async fn outdated_source(&self) -> Result<Session, Problem> {
+        let session = self.session().await;
+        let is_replaced = session.as_ref().is_err_and(Problem::is_other_cluster);
+        if is_replaced && self.setup.front.is_some() && !raft::mutant!("new-source-unmarked") {
+            let behind_front = self.setup.source.session_at(0, 0).await?;
+            if behind_front.cluster != self.cluster() {
+                self.restore_mark(&behind_front).await?;
+            }
+        }
+        session
     }
 
     /// Reports a split brain. It does not close the source: a forced promotion may be a drill beside production.

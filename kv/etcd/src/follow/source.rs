@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -31,6 +31,9 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Call = dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Status>> + Send + Sync;
+
+/// Reads the current password for the source. `None` if that fails.
+pub(crate) type ReadPassword = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// The way to one member of the source.
 #[derive(Clone)]
@@ -94,7 +97,8 @@ pub struct Source {
     endpoints: Vec<Endpoint>,
     /// The endpoint that has answered last.
     preferred: AtomicUsize,
-    login: Option<pb::AuthenticateRequest>,
+    login: Mutex<Option<pb::AuthenticateRequest>>,
+    pub(crate) read_password: Option<ReadPassword>,
     clock: SharedClock,
     pub(crate) entropy: Entropy,
 }
@@ -117,13 +121,32 @@ impl Source {
     #[must_use]
     pub fn new(endpoints: Vec<Endpoint>, clock: SharedClock) -> Self {
         let entropy = ServiceOptions::default().entropy;
-        Self { endpoints, preferred: AtomicUsize::new(0), login: None, clock, entropy }
+        Self {
+            endpoints,
+            preferred: AtomicUsize::new(0),
+            login: Mutex::default(),
+            read_password: None,
+            clock,
+            entropy,
+        }
     }
 
     /// Logs in as a user with the role `root`, if the source asks for one.
     #[must_use]
     pub fn with_user(self, name: String, password: String) -> Self {
-        Self { login: Some(pb::AuthenticateRequest { name, password }), ..self }
+        Self { login: Mutex::new(Some(pb::AuthenticateRequest { name, password })), ..self }
+    }
+
+    fn login(&self) -> MutexGuard<'_, Option<pb::AuthenticateRequest>> {
+        self.login.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The operator may have changed the password, and written the new one to its file.
+    fn renew_password(&self) {
+        let password = self.read_password.as_ref().and_then(|read| read());
+        if let Some((login, password)) = self.login().as_mut().zip(password) {
+            login.password = password;
+        }
     }
 
     pub(super) fn clock(&self) -> SharedClock {
@@ -145,15 +168,18 @@ impl Source {
         Err(Problem::Everywhere(failures))
     }
 
+    /// A session with each member, for questions that need neither a login nor a majority. Their ids and revisions are 0.
+    pub(super) fn unchecked_sessions(&self) -> Vec<Session> {
+        self.endpoints.iter().map(|endpoint| self.unchecked_session(endpoint)).collect()
+    }
+
+    fn unchecked_session(&self, endpoint: &Endpoint) -> Session {
+        Session { endpoint: endpoint.clone(), clock: self.clock(), cluster: 0, revision: 0, is_current: true }
+    }
+
     pub(super) async fn session_at(&self, at: usize, cluster: u64) -> Result<Session, Problem> {
         let endpoint = self.endpoints.get(at).ok_or("the source has no endpoint")?;
-        let mut session = Session {
-            endpoint: endpoint.clone(),
-            clock: self.clock(),
-            cluster,
-            revision: 0,
-            is_current: true,
-        };
+        let mut session = self.unchecked_session(endpoint);
         let mut header = session.header().await;
         // The source gives these two refusals in any order.
         for _ in 0..2 {
@@ -189,7 +215,7 @@ impl Source {
 
     /// Early releases of etcd 3.4 do. Go's client sends its old token with each login.
     pub(super) async fn refuses_login_with_old_token(&self, session: &Session) -> bool {
-        let Some(login) = self.login.clone() else { return false };
+        let Some(login) = self.login().clone() else { return false };
         let mut client = AuthClient::new(session.endpoint.with_token(Some("old")));
         let answer = session.call(client.authenticate(login)).await;
         answer.is_err_and(|status| Refusal::of(&status) == Some(Refusal::InvalidToken))
@@ -211,7 +237,7 @@ impl Source {
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
-        let Some(login) = self.login.clone() else { return Ok(()) };
+        let Some(login) = self.login().clone() else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.
         let mut anonymous = AuthClient::new(session.endpoint.with_token(None));
         match session.call(anonymous.authenticate(login)).await {
@@ -219,7 +245,12 @@ impl Source {
             Err(status) if Refusal::of(&status) == Some(Refusal::AuthenticationDisabled) => {
                 session.endpoint.set_token(None)
             }
-            Err(status) => return Err(status),
+            Err(status) => {
+                if Refusal::of(&status) == Some(Refusal::WrongPassword) {
+                    self.renew_password();
+                }
+                return Err(status);
+            }
         }
         Ok(())
     }

@@ -22,6 +22,8 @@ const LEASE_POLLS: u64 = 5;
 /// A leader that has not reached the source for this long looks for a member that does.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
+const BOTH_EMPTY: &str = "the source is empty and has a source itself; start the side that is to take writes without --source until it has a key";
+
 impl Session {
     /// `None` unless the source is a cluster of raftkv that can have a standby.
     pub(super) async fn report(&self) -> Result<Option<FollowReport>, Problem> {
@@ -50,7 +52,13 @@ impl Follower {
                 self.note_success(BEGIN);
                 return Ok(());
             }
-            let session = self.setup.source.session(view.state.fence.map_or(0, |fence| fence.by)).await?;
+            let session = match self.setup.source.session(view.state.fence.map_or(0, |fence| fence.by)).await
+            {
+                Err(_) if view.state.fence.is_none() && self.is_source_an_empty_copy().await => {
+                    return Err(BOTH_EMPTY.into());
+                }
+                session => session?,
+            };
             if session.cluster == self.cluster() {
                 return Err("--source names this cluster itself".into());
             }
@@ -60,7 +68,7 @@ impl Follower {
                     report.is_some_and(|it| it.phase == "took_over" && it.turn == fence.turn + 1)
                 }
                 (None, Some(report)) if report.has_source && report.turn == 0 && report.revision == 1 => {
-                    return Err("the source is empty and has a source itself; start the side that is to take writes without --source".into());
+                    return Err(BOTH_EMPTY.into());
                 }
                 (None, _) => {
                     leases::expect_no_mark(&session).await?;
@@ -74,6 +82,12 @@ impl Follower {
             }
             self.sleep(POLL_PAUSE / 4).await;
         }
+    }
+
+    /// Such a source may follow this cluster. It answers no linearizable read then, because neither side takes writes.
+    async fn is_source_an_empty_copy(&self) -> bool {
+        let Some(session) = self.setup.source.unchecked_sessions().into_iter().next() else { return false };
+        matches!(session.report().await, Ok(Some(report)) if report.has_source && report.revision == 1)
     }
 
     pub(super) async fn poll(&self) -> Result<(), Problem> {

@@ -3,6 +3,7 @@
 //! A copy must not show a key to somebody whom the source would refuse. So it takes new keys only after it has seen that the source
 //! still has the same users. If the source begins to refuse strangers, the copy does too, before it has the new users.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::problem::Refusal;
 use super::source::probe;
+use super::upkeep::POLL_PAUSE;
 use super::{Follower, Message, Problem, Session};
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -133,7 +135,7 @@ impl Session {
         })
     }
 
-    /// For etcd 3.4. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
+    /// Needs no login, and writes nothing to the source's log. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
     async fn has_authentication(&self) -> Result<bool, Problem> {
         let has_tls = self.endpoint.name().starts_with("https");
         Ok(self.read_without_token().await?.is_some() || (has_tls && self.takes_logins().await?))
@@ -231,9 +233,8 @@ impl Follower {
     /// Enables authentication with the users that the copy has. A snapshot takes long, and without a login there is none at all.
     pub(super) async fn refuse_strangers(&self) -> Result<(), Problem> {
         let _copying = self.copying_users.lock().await;
-        let state = self.view().state;
-        let is_open = state.users.is_some_and(|identity| identity & ENABLED == 0);
-        if !is_open || state.phase != Phase::Following || raft::mutant!("copy-stays-open") {
+        let view = self.view();
+        if !is_open_copy(&view) || raft::mutant!("copy-stays-open") {
             return Ok(());
         }
         let own = self.api.access().auth_of_member().await.map_err(|error| error.to_string())?;
@@ -247,7 +248,35 @@ impl Follower {
             "the source has enabled authentication, so this cluster refuses clients without a user"
         );
         let closed = kv::internal::with_authentication(&own, secret.into());
-        self.decide(state.turn, Event::Users(Box::new(closed), OUTDATED)).await
+        self.decide(view.state.turn, Event::Users(Box::new(closed), OUTDATED)).await
+    }
+
+    /// [`refuse_strangers`](Self::refuse_strangers) needs a majority that can store an entry. So each member of an open copy also asks
+    /// the source itself, and refuses all clients until it has that entry.
+    pub(super) async fn guard_open_copy(&self) -> Infallible {
+        loop {
+            self.api.follow().until(is_open_copy).await;
+            tokio::select! {
+                biased;
+                _ = self.api.follow().until(|view| !is_open_copy(view)) => {}
+                never = self.poll_authentication() => match never {},
+            }
+            kv::internal::set_source_has_users(&self.api, false);
+        }
+    }
+
+    /// While the source is silent, its last answer holds.
+    async fn poll_authentication(&self) -> Infallible {
+        loop {
+            for session in self.setup.source.unchecked_sessions() {
+                if let Ok(is_enabled) = session.has_authentication().await {
+                    let is_enabled = is_enabled && !raft::mutant!("lone-copy-stays-open");
+                    kv::internal::set_source_has_users(&self.api, is_enabled);
+                    break;
+                }
+            }
+            self.sleep(POLL_PAUSE).await;
+        }
     }
 
     /// Replaces this cluster's users by the source's, unless it has them already. Each replacement raises their revision, which would
@@ -273,6 +302,11 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Whether the cluster follows a source that had no authentication when its users were copied.
+fn is_open_copy(view: &FollowView) -> bool {
+    view.state.phase == Phase::Following && view.state.users.is_some_and(|identity| identity & ENABLED == 0)
 }
 
 /// Whether `own` has the source's users, passwords and roles, and accepts no token that the source has ended.

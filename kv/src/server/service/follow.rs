@@ -155,6 +155,13 @@ pub fn expect_users_of_source(api: &Api) -> Result<(), ClientError> {
         .map_err(|reason| ClientError::NotDone(api.service.local.reason(reason)))
 }
 
+/// Tells a member whether its source has authentication. If it has none itself, it then refuses all clients.
+pub fn set_source_has_users(api: &Api, has_users: bool) {
+    if let Some(node) = api.service.local.node() {
+        node.reader.set_source_has_users(has_users);
+    }
+}
+
 /// Whether the member behind `api` compacts the history by itself while it leads.
 #[must_use]
 pub fn compacts_automatically(api: &Api) -> bool {
@@ -537,6 +544,8 @@ impl Api {
         let refusal = || ServerReason::refused(NOT_CURRENT);
         let agent = self.service.agent().filter(|_| !state.is_closed()).ok_or_else(refusal)?;
         let confirmed = Box::pin(async {
+            // Its source may be a copy of this cluster, and would pass the question back.
+            self.follow().until(|_| !self.service.awaits_source(node)).await;
             let wanted = tokio::select! {
                 biased;
                 _ = self.follow().until(|_| !is_copy()) => return,

@@ -105,7 +105,13 @@ impl Access<'_> {
     /// # Errors
     /// See [`ClientError`].
     pub async fn auth_of_member(self) -> Result<Arc<Auth>, ClientError> {
-        self.newest().await?.reader.auth_for_callers().map_err(refused)
+        let reader = &self.newest().await?.reader;
+        let auth = if self.caller == Caller::Cluster {
+            reader.auth_for_cluster()
+        } else {
+            reader.auth_for_callers()
+        };
+        auth.map_err(refused)
     }
 
     /// Waits until this member knows the users. Just after its start, it may not even know that authentication is enabled.

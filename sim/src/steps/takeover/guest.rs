@@ -101,11 +101,19 @@ impl Operator {
         copy: Range<usize>,
         source: Range<usize>,
     ) -> Result<(), Failure> {
+        let host = self.random().range(copy.clone());
+        let is_cut_off = self.draws("a member of the copy is cut off", 400);
+        if is_cut_off {
+            self.note(&format!("{} is cut off from the other members", name(host)));
+            for other in copy.filter(|other| *other != host) {
+                self.sites.network.cut(host, other);
+                self.sites.network.cut(other, host);
+            }
+        }
         self.note("the source enables authentication");
         self.enable_authentication(source.clone()).await?;
         let mut kv = KvClient::new(self.member_of(source));
         let _ = self.client.call(kv.put(put(SECRET, "", 0))).await;
-        let host = self.random().range(copy);
         let is_shown = self
             .until(STRANGERS, async |this| {
                 for _ in 0..20 {
@@ -116,12 +124,16 @@ impl Operator {
                     match this.client.call(stranger.range(read)).await {
                         Ok(found) if !found.kvs.is_empty() => return Ok(true),
                         Err(status) if status.message().ends_with("user name is empty") => return Ok(false),
+                        Err(status) if is_cut_off && status.message().ends_with("invalid auth token") => {
+                            return Ok(false);
+                        }
                         _ => this.sites.context.time.sleep(20 * MILLISECOND).await,
                     }
                 }
                 Err(format!("{} does not refuse a client without a user", name(host)))
             })
             .await?;
+        self.sites.network.heal_all();
         if is_shown {
             return Err(Failure::new(
                 STRANGERS,

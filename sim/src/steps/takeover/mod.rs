@@ -449,6 +449,10 @@ impl Operator {
                     Err(Failure::new(SUCCEEDS, format!("the way back has ended: {}", report.failure)))
                 };
             }
+            // The source still has its mark.
+            if self.draws("a wiped member just after the return", 60) {
+                self.wipe_member().await?;
+            }
         }
         Ok(true)
     }

@@ -18,6 +18,9 @@ use crate::proto::raftkvpb::{SwitchRequest, SwitchResponse};
 const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so this cluster has those of its last snapshot of etcd; \
     set each one again that has changed since it began to follow";
 
+const LONE_FRONTS: &str = "a front whose member is down does not learn of this. If the source returns, that front passes clients to it for \
+    some seconds, and their writes are lost; so stop the processes of such members first";
+
 /// Opens a cluster that neither follows nor takes writes.
 pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
     let loss = match view.state.fence {
@@ -105,6 +108,9 @@ impl Follower {
         };
         let kept = format!("this cluster has the source's writes up to revision {revision}");
         let mut plan = vec![silence.to_string(), kept, loss];
+        if self.setup.front.is_some() {
+            plan.push(LONE_FRONTS.to_owned());
+        }
         if *self.wants_snapshot.borrow() {
             plan.push("this cluster was waiting for a snapshot, so it may lack the last changes of users and passwords".to_owned());
         }

@@ -43,6 +43,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const MARK_PAUSE: Duration = Duration::from_secs(2);
 /// How long a front without a member waits for the first answer of the source.
 const CLEARANCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// After a return, or a cut that was called off, the cluster revokes its mark within this time. That includes an election.
+const MARK_PATIENCE: Duration = Duration::from_secs(10);
 /// How long a client may take for its first bytes.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the source may take to accept a connection, or to close it. That is longer than a cut may take.
@@ -145,13 +147,27 @@ impl Front {
         if raft::mutant!("front-ends-with-member") {
             return;
         }
+        let has_served = self.gate().mode() == Mode::Serving;
         self.learn(News::MemberEnded);
-        let mut gate = self.gate.subscribe();
-        let knows = async { gate.wait_for(|gate| gate.clearance != Clearance::Unknown).await.is_ok() };
-        if clock::timeout(&*self.source.clock(), CLEARANCE_TIMEOUT, knows).await.is_ok() {
-            // The front has the sender, so the wait cannot fail.
-            let _ = gate.wait_for(|gate| gate.clearance == Clearance::Denied).await;
+        let clock = self.source.clock();
+        let knows = self.until_clearance(|clearance| clearance != Clearance::Unknown);
+        if has_served || clock::timeout(&*clock, CLEARANCE_TIMEOUT, knows).await.is_err() {
+            return;
         }
+        loop {
+            self.until_clearance(|clearance| clearance == Clearance::Denied).await;
+            let is_revoked = self.until_clearance(|clearance| clearance != Clearance::Denied);
+            if raft::mutant!("front-ends-at-old-mark")
+                || clock::timeout(&*clock, MARK_PATIENCE, is_revoked).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    async fn until_clearance(&self, is_wanted: impl Fn(Clearance) -> bool) {
+        // The front has the sender, so the wait cannot fail.
+        let _ = self.gate.subscribe().wait_for(|gate| is_wanted(gate.clearance)).await;
     }
 
     fn gate(&self) -> Gate {
