@@ -172,7 +172,8 @@ async fn ask_for_id(
             let urls: Vec<_> = address::split(&own.address).map(|it| address::url(it, "http")).collect();
             tracing::info!(
                 "waiting until the cluster has added this member (`etcdctl member add {} --peer-urls={}`, with \
-                 --endpoints at a member's own client address); a new cluster needs --initial-cluster-state new instead: {}",
+                 --endpoints at a member's own client address); a new cluster needs --initial-cluster-state new instead, \
+                 and another URL of its own needs a restart: {}",
                 (supervisor.naming.read)(&own.context),
                 urls.join(","),
                 reasons.join("; ")

@@ -141,6 +141,12 @@ async fn judge_flags(
         BootstrapIntent::Restore { .. } if disk.is_member() => {
             tracing::info!("--restore does nothing, because this member has data");
         }
+        BootstrapIntent::Restore { by } if by != name => {
+            tracing::info!(
+                "this member waits for a cluster, because --restore names {}. That member needs the same value",
+                by.escape_debug()
+            );
+        }
         BootstrapIntent::BackupsExist { advice } if policy == Bootstrap::Never && !disk.is_member() => {
             tracing::warn!("{advice}");
         }

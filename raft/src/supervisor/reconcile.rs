@@ -159,6 +159,9 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
         let mut changes = self.leader.updates(configuration, &list).await;
         if changes.is_empty() {
+            changes = self.address_corrections(&situation).await;
+        }
+        if changes.is_empty() {
             changes = situation.removals();
         }
         if changes.is_empty() {
@@ -181,6 +184,26 @@ impl<R: Send + 'static> Rounds<'_, R> {
             Ok(()) => tracing::info!("self-healing: {steps}"),
             Err(error) => drop(self.warnings.insert(format!("will try again ({steps}): {error}"))),
         }
+    }
+
+    /// Gives the [misplaced successors](Situation::misplaced_successors) their listed addresses, if they answer there.
+    async fn address_corrections(&mut self, situation: &Situation<'_>) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (id, member, listed) in situation.misplaced_successors() {
+            let found = self.supervisor.prober.identify(listed).await;
+            if found.is_ok_and(|node| node.member == id && node.incarnation == member.incarnation) {
+                let address = if self.leader.takes_urls() { listed } else { crate::address::plain(listed) };
+                changes.push(Change::Update {
+                    id,
+                    member: Member { address: address.to_owned(), ..member.clone() },
+                });
+            } else {
+                self.warnings.insert(format!(
+                    "member {} replaces no silent member of its name, because it does not answer at the listed address {listed}", id.0
+                ));
+            }
+        }
+        changes
     }
 
     /// Warns of learners that may be forgotten [`Successors`], which are kept only in memory.

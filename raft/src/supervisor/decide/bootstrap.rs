@@ -153,6 +153,7 @@ pub(crate) fn are_founders_present(others: usize, peers: &[ProbedPeer], rejectio
     peers.len() + rejections.len() >= others
         || peers.iter().any(|peer| peer.cluster.is_some())
         || mutant!("waiting-founder-deaf")
+        // This check would hide that bug, which is in the bootstrap itself.
         || mutant!("heal-forms-by-majority")
 }
 

@@ -94,25 +94,35 @@ impl Situation<'_> {
         changes
     }
 
-    /// The newest member of this name that has caught up, and may replace the silent ones.
-    ///
-    /// One at another address than the listed one may only have a copied name. But if no member has that address, the list may just
-    /// spell it in a new way. A learner then still counts, or it would never get its vote.
+    /// The newest member of this name that has caught up. One at another address than the listed one may only have a copied name.
     fn successor_named(&self, name: &str) -> Option<NodeId> {
-        let members = self.members_named(name);
-        let is_at_listed_address = |member: &Member| {
-            self.list.get(name).is_none_or(|listed| overlap(listed, &member.address))
-                || crate::mutant!("heal-trusts-names")
+        let is_successor = |(id, member): &(NodeId, &Member)| {
+            self.caught_up.contains(id)
+                && (self.is_at_listed_address(name, member) || crate::mutant!("heal-trusts-names"))
         };
-        let is_address_new = !members.iter().any(|(_, member)| is_at_listed_address(member));
-        for (id, member) in members.into_iter().rev() {
-            let is_learner = !self.configuration.voters.contains(&id);
-            let is_in_place = is_at_listed_address(member) || (is_learner && is_address_new);
-            if is_in_place && self.caught_up.contains(&id) {
-                return Some(id);
+        self.members_named(name).into_iter().rfind(is_successor).map(|(id, _)| id)
+    }
+
+    fn is_at_listed_address(&self, name: &str, member: &Member) -> bool {
+        self.list.get(name).is_none_or(|listed| overlap(listed, &member.address))
+    }
+
+    /// The learners that would replace a silent member, but are not at the listed address; each with that address. The list may only spell
+    /// it in another way. If such a learner answers there, the leader corrects its record. Otherwise it would never get its vote.
+    #[cfg(feature = "node")]
+    pub(crate) fn misplaced_successors(&self) -> Vec<(NodeId, &Member, &str)> {
+        let mut misplaced = Vec::new();
+        for (name, listed) in self.list {
+            let members = self.members_named(name);
+            let has_silent_member = members.iter().any(|(id, _)| self.silent.contains(id));
+            for (id, member) in members {
+                let is_ready = self.caught_up.contains(&id) && !self.configuration.voters.contains(&id);
+                if has_silent_member && is_ready && !self.is_at_listed_address(name, member) {
+                    misplaced.push((id, member, listed.as_str()));
+                }
             }
         }
-        None
+        misplaced
     }
 
     /// The member that has caught up at the address of `former`, under another name.
@@ -221,7 +231,8 @@ impl Situation<'_> {
     }
 }
 
-/// A learner that was added before its address moved to TLS, or away from it, is never reached.
+/// A learner that was added before its address moved to TLS, or away from it, is never reached. The two lists must [`overlap`], so
+/// that only their schemes can keep them from having a URL in common.
 fn has_other_scheme(added: &str, listed: &str) -> bool {
     let is_url = |address: &&str| address.contains("://");
     let mut urls = split(added).filter(is_url).peekable();
@@ -338,12 +349,15 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_gets_its_vote_although_the_list_has_respelt_its_address() {
+    fn a_successor_at_another_address_than_the_listed_one_is_probed_first() {
         let mut members = configuration("1a 2b 3c 4c?");
-        for id in [3, 4] {
-            members.nodes.get_mut(&NodeId(id)).unwrap().address = "10.0.0.3:1".to_owned();
-        }
-        assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), "remove 3, promote 4");
+        let misplaced =
+            |it: Situation| Vec::from_iter(it.misplaced_successors().into_iter().map(|(id, ..)| id));
+        assert_eq!(judge(&members, &[3], &[], misplaced), []);
+        members.nodes.get_mut(&NodeId(4)).unwrap().address = "10.0.0.3:1".to_owned();
+        assert_eq!(judge(&members, &[3], &[], misplaced), [NodeId(4)]);
+        assert_eq!(judge(&members, &[], &[], misplaced), []);
+        assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), "", "its name may be copied");
     }
 
     #[test]

@@ -77,7 +77,8 @@ impl LifeCycle {
         let half = own.voters.iter().map(BTreeSet::len).max().unwrap_or(0) / 2;
         let others_are_majority = self.met_members.difference(&own.learners).count() > half;
 
-        // An id above all known voters may be the successor of one, and then completes a majority with the survivors.
+        // An id above all known voters may be the successor of one, and then completes a majority with the survivors. In a joint
+        // configuration, one of the two sets is enough: another member may have left it, and have later writes that a recovery would lose.
         let newest_voter = own.voters.iter().flatten().max();
         let is_voter_or_newer =
             |id: &&NodeId| Some(*id) > newest_voter || own.voters.iter().any(|set| set.contains(id));

@@ -82,8 +82,7 @@ impl Refusal {
             }
             Self::WrongMember { member } => format!(
                 "{from} tried to reach {to}, but {member} is at that address: correct the address of {to} in the \
-                 configuration of {from}, unless {member} is replacing it. If the address is right, the two have started with \
-                 different lists of members: make them equal, and restart {from}"
+                 configuration of {from}, unless {member} is replacing it"
             ),
             Self::UnknownMember => format!(
                 "{from} is not a member of the cluster of {to}: add it as a new member, or correct its id or its peers"
