@@ -266,7 +266,7 @@ async fn obtain(
     let identity = Identity { cluster: Some(record), ..identity };
     let worker = config.blocking.worker("identity");
     let (disk, dir, formed) = (config.disk, config.data_dir, identity.clone());
-    let stored = run_on(&worker, move || identity::store(&*disk, &dir, &formed)).await;
+    let stored = run_on(&worker, move || identity::store_after_waiting(&*disk, &dir, &formed)).await;
     stored.ok_or(FormationError::Stopped)??;
     tracing::info!(%cluster, formed_of = ?members, "this node has the record of its cluster");
     Ok(identity)
@@ -510,7 +510,9 @@ impl Asking<'_> {
             AcceptedNodes::Joining => {
                 tracing::info!("waiting for an answer from the cluster that {member} is to join; {reasons}")
             }
-            _ => tracing::info!("waiting for all members to form the cluster; {reasons}"),
+            _ => tracing::info!(
+                "waiting for all members to form the cluster; {reasons}. If the lists of members have differed, make them equal, and restart this node"
+            ),
         }
     }
 }

@@ -323,6 +323,28 @@ pub fn store(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<(), Ide
     [IDENTITY_FILE, COPY_FILE].into_iter().try_for_each(|name| write(disk, dir, name, identity))
 }
 
+/// Stores the identity of a node that has waited for its cluster. A volume may have been mounted over its empty directory meanwhile, or
+/// files were copied there. Their identity must stay, because no command reads a log without it.
+pub(crate) fn store_after_waiting(
+    disk: &dyn Disk,
+    dir: &Path,
+    identity: &Identity,
+) -> Result<(), IdentityError> {
+    if has_identity_of_member(disk, dir) {
+        let source = io::Error::other(
+            "a member's files have appeared here while this node waited; start it again to use them",
+        );
+        return Err(IdentityError::Io { path: dir.join(IDENTITY_FILE), source });
+    }
+    store(disk, dir, identity)
+}
+
+/// Whether `dir` has the identity of a member that has run.
+pub(crate) fn has_identity_of_member(disk: &dyn Disk, dir: &Path) -> bool {
+    matches!(read(disk, dir.join(IDENTITY_FILE)), Ok(Some(found)) if found.log_created)
+        && !crate::mutant!("late-volume-overwritten")
+}
+
 fn write(disk: &dyn Disk, dir: &Path, name: &str, identity: &Identity) -> Result<(), IdentityError> {
     datadir::replace(disk, dir, datadir::IDENTITY_STAGED, &[name], &encode(identity))
         .map_err(|source| IdentityError::Io { path: dir.join(name), source })
@@ -492,6 +514,16 @@ mod tests {
         }
         let wiped = open(&CrashDisk::default(), dir(), NodeId(2), 2).unwrap();
         assert_ne!(wiped.incarnation, first.incarnation);
+    }
+
+    #[test]
+    fn a_waiting_node_keeps_the_identity_of_a_volume_that_is_mounted_late() {
+        let disk = CrashDisk::default();
+        let admitted = Identity { cluster: Some(record()), ..open(&disk, dir(), NodeId(2), 1).unwrap() };
+        store(&disk, dir(), &formed()).unwrap();
+        let error = store_after_waiting(&disk, dir(), &admitted).unwrap_err();
+        assert!(error.to_string().contains("start it again"), "{error}");
+        assert_eq!(load(&disk, dir()).unwrap(), Some(formed()));
     }
 
     #[test]

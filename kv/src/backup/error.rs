@@ -31,7 +31,7 @@ pub enum BackupError {
         source: StoreError,
     },
     /// The data directory holds other files.
-    #[error("{} is not empty; choose an empty directory to restore into", .path.display())]
+    #[error("{} is not empty; choose an empty directory to restore into, and keep logs and other files outside of it", .path.display())]
     NotEmpty {
         /// The data directory.
         path: PathBuf,

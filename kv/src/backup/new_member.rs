@@ -170,7 +170,9 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
             // A start makes its own certificates before it restores.
             datadir::RESTORED_ALONE | datadir::FIXTURES => true,
             // With `--log-outputs`, it has begun its log there.
-            name if Path::new(name).extension().is_some_and(|it| it == "log") => true,
+            name if Path::new(name).extension().is_some_and(|it| it == "log") => {
+                !disk.is_symlink(&data_dir.join(name))
+            }
             // A node that has only waited for a cluster has promised nothing.
             IDENTITY_FILE => {
                 identity::load(&**disk, data_dir).is_ok_and(|it| it.is_some_and(|it| it.cluster.is_none()))
@@ -248,6 +250,7 @@ mod tests {
             let mut waiting = identity::open(&RealDisk, dir.path(), raft::core::NodeId(1), 1).unwrap();
             let record = identity::ClusterRecord { cluster: 7, members: BTreeMap::new(), origin: None };
             waiting.cluster = is_member.then_some(record);
+            std::fs::write(dir.path().join("etcd.log"), "started").unwrap();
             identity::store(&RealDisk, dir.path(), &waiting).unwrap();
             let restored = restore_state(&disk, Path::new("backup"), state(1, 5), [], dir.path(), 0);
             assert_eq!(matches!(restored, Err(BackupError::NotEmpty { .. })), is_member, "{restored:?}");

@@ -163,6 +163,14 @@ pub trait Disk: Send + Sync + 'static {
         false
     }
 
+    /// The device and the inode of the file with this name; `None` if there is none. By default, all files have the same numbers.
+    ///
+    /// # Errors
+    /// As the operating system reports them.
+    fn inode(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        Ok(self.exists(path)?.then_some((0, 0)))
+    }
+
     /// Removes a file. Durable only after [`sync_dir`](Self::sync_dir).
     ///
     /// # Errors

@@ -170,6 +170,13 @@ impl Disk for RealDisk {
         })
     }
 
+    fn inode(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        match fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            found => found.map(|file| Some((file.dev(), file.ino()))),
+        }
+    }
+
     fn is_symlink(&self, path: &Path) -> bool {
         path.is_symlink()
     }

@@ -103,6 +103,10 @@ impl Disk for CountingDisk {
         self.disk.link(from, to)
     }
 
+    fn inode(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        self.disk.inode(path)
+    }
+
     fn is_symlink(&self, path: &Path) -> bool {
         self.disk.is_symlink(path)
     }

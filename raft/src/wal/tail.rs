@@ -23,6 +23,8 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Tail {
     file: Box<dyn File>,
     path: PathBuf,
+    /// What `path` has led to at the first sync.
+    inode: Option<(u64, u64)>,
     salt: Salt,
     /// Where the space for records ends.
     capacity: u64,
@@ -55,6 +57,7 @@ impl Tail {
         let tail = Self {
             file,
             path: segment.path.clone(),
+            inode: None,
             salt,
             capacity: trailer_at.unwrap_or(segment.bytes),
             trailer_at,
@@ -88,6 +91,7 @@ impl Tail {
         Self {
             file: found.file,
             path: found.path,
+            inode: None,
             salt: found.salt,
             capacity,
             trailer_at,
@@ -246,13 +250,16 @@ impl Tail {
     }
 
     /// Writes to a deleted file succeed, and are gone at the next start. An operator who needs space may take `logs/` for log messages.
-    pub(super) fn expect_name(&self, disk: &dyn Disk) -> Result<(), WalError> {
-        if disk.exists(&self.path).during("find", &self.path)? || mutant!("deleted-log-acknowledges") {
+    /// Or a volume is mounted late over the data directory. This node must then stop before it replaces the files there.
+    pub(super) fn expect_name(&mut self, disk: &dyn Disk) -> Result<(), WalError> {
+        let found = disk.inode(&self.path).during("find", &self.path)?;
+        self.inode = self.inode.or(found);
+        if (found.is_some() && found == self.inode) || mutant!("deleted-log-acknowledges") {
             return Ok(());
         }
         let deleted = io::Error::new(
             io::ErrorKind::NotFound,
-            "it has been deleted or moved, and had this member's votes and writes",
+            "it has been deleted or moved, or a mount hides it, and it had this member's votes and writes",
         );
         Err(deleted).during("keep", &self.path)
     }

@@ -102,14 +102,19 @@ fn synced_entries_survive() {
 
 #[test]
 fn a_deleted_log_makes_nothing_durable() {
-    let case = Case::new();
-    let mut wal = case.create();
-    wal.append(Some(vote(1, 1)), &[entry(1, 1, 10)]).unwrap();
-    wal.sync().unwrap();
-    std::fs::remove_dir_all(&case.dir).unwrap();
-    wal.append(None, &[entry(1, 2, 10)]).unwrap();
-    let error = wal.sync().unwrap_err().to_string();
-    assert!(error.contains("it has been deleted or moved"), "{error}");
+    for is_replaced in [false, true] {
+        let case = Case::new();
+        let mut wal = case.create();
+        wal.append(Some(vote(1, 1)), &[entry(1, 1, 10)]).unwrap();
+        wal.sync().unwrap();
+        std::fs::remove_dir_all(&case.dir).unwrap();
+        if is_replaced {
+            drop(case.create());
+        }
+        wal.append(None, &[entry(1, 2, 10)]).unwrap();
+        let error = wal.sync().unwrap_err().to_string();
+        assert!(error.contains("it has been deleted or moved"), "{error}");
+    }
 }
 
 #[test]

@@ -41,6 +41,10 @@ impl Disk for GuestDisk {
         RealDisk.link(from, to)
     }
 
+    fn inode(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
+        RealDisk.inode(path)
+    }
+
     fn is_symlink(&self, path: &Path) -> bool {
         RealDisk.is_symlink(path)
     }

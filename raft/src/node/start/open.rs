@@ -125,6 +125,10 @@ fn must_redraw_incarnation(found: &Identity, options: &NodeOptions) -> bool {
 
 /// Removes the files that a refused first start has created. They do no harm, so errors and crashes do not matter.
 pub(super) fn forget_identity(disk: &SharedDisk, options: &NodeOptions) {
+    // A volume may have been mounted while this node waited.
+    if identity::has_identity_of_member(disk.as_ref(), &options.data_dir) {
+        return;
+    }
     for name in [identity::COPY_FILE, identity::IDENTITY_FILE, LOCK_FILE] {
         let _ = remove::file(disk.as_ref(), &options.data_dir.join(name), Replacement::NoData);
     }
