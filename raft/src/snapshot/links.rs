@@ -82,6 +82,12 @@ impl Links {
         self.lock().links.values().cloned().collect()
     }
 
+    /// The size of all linked files that can be opened.
+    pub(super) fn bytes(&self) -> u64 {
+        let length = |link: Link| self.disk.open(&self.path_of(*link), OpenMode::Read)?.len();
+        self.all().into_iter().filter_map(|link| length(link).ok()).sum()
+    }
+
     /// Links a file with this length and checksum, unless its earlier link is still good. `is_suspected`: the content of that
     /// link is verified too. Not durable until [`sync`](Self::sync).
     pub(super) fn add(

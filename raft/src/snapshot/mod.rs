@@ -193,6 +193,8 @@ struct State {
     is_renaming: bool,
     /// Damaged or wrong files. They stay until the next commit.
     unusable: Vec<Arc<Path>>,
+    /// The last entry of the newest file that was damaged at the start, and the size of all links then.
+    damaged_at_start: Option<(Index, u64)>,
     /// Older files that may still be in use.
     replaced: Vec<Arc<Path>>,
     /// The links that damaged or wrong files may have. They stay until the next commit.
@@ -305,7 +307,10 @@ impl SnapshotDir {
                 Ok(file) => folder.lock().newest = Some(file),
                 Err(error) => {
                     on_unusable(error)?;
-                    folder.lock().unusable.push(path.into());
+                    let linked_bytes = folder.links.bytes();
+                    let mut state = folder.lock();
+                    state.unusable.push(path.into());
+                    state.damaged_at_start.get_or_insert((last.index, linked_bytes));
                 }
             }
         }
@@ -343,6 +348,21 @@ impl SnapshotDir {
             own_bytes: file.own_bytes,
             state_bytes: file.bytes.min(file.estimate.unwrap_or(u64::MAX)),
         })
+    }
+
+    /// The size of the links that a damaged snapshot keeps, if one at `applied` would replace them. They may have last copies of a later state.
+    pub(crate) fn bytes_of_damaged(&self, applied: Index) -> u64 {
+        let state = self.folder.lock();
+        match state.damaged_at_start {
+            Some((last, bytes))
+                if last <= applied
+                    && !state.unusable.is_empty()
+                    && !crate::mutant!("damaged-links-uncounted") =>
+            {
+                bytes
+            }
+            _ => 0,
+        }
     }
 
     /// Whether the newest snapshot may have a *stale link*: one to a file that the store has removed. Only a newer snapshot frees it.

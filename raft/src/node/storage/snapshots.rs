@@ -293,7 +293,7 @@ impl Snapshots {
     pub(crate) fn is_due_for_space(&mut self, applied: Index, survey: Survey, space: &SpaceWatch) -> bool {
         self.next_bytes = Some(survey.state.own_bytes);
         let old = Replaceable {
-            snapshot_bytes: self.dir.newest_sizes().state_bytes,
+            snapshot_bytes: self.dir.newest_sizes().state_bytes.max(self.dir.bytes_of_damaged(applied)),
             log_bytes: self.unsaved_bytes,
             growth_bytes: self.growth_bytes(),
             low_bytes: space.low_bytes(),
