@@ -321,7 +321,9 @@ impl KvStateMachine {
             self.meta.chain.word(revision);
         }
         if let Some(auth) = auth {
-            self.meta.chain.bytes(&auth.encode());
+            let encoded = auth.encode();
+            self.meta.chain.bytes(&encoded);
+            self.shared.space().users.set(encoded.len(), true);
             (self.auth, self.is_auth_dirty) = (auth, !raft::mutant!("users-lost"));
         }
         if let Some((member, is_on)) = alarm {

@@ -34,7 +34,7 @@ use super::value_cleanup::{KeyPass, ValueCleanup};
 use super::view::Shared;
 use super::{STORAGE, checkpoint};
 use crate::command::Revision;
-use crate::store::blocks::{BlockWriter, Blocks, Sizes};
+use crate::store::blocks::{BlockWriter, Blocks};
 use crate::store::directory::StoreDir;
 use crate::store::engine::ClosedStore;
 use crate::store::index::{Dropped, Limit};
@@ -315,7 +315,10 @@ impl StoreCleanup {
             return Ok(None);
         }
         let spare_bytes = room.spare_bytes;
-        let Sizes { live_bytes, dead_bytes } = versions.blocks.sizes();
+        let rows = versions.blocks.sizes();
+        let users = self.shared.space().users;
+        let live_bytes = rows.live_bytes + users.bytes;
+        let dead_bytes = rows.dead_bytes + users.dead_bytes();
         let left_bytes =
             live_bytes.saturating_sub(progress.copy.as_ref().map_or(0, |copy| copy.blocks.bytes()));
         // Even an empty store has files.

@@ -31,7 +31,9 @@ impl KvStateMachine {
             }
             Step::InTurn(_, Event::Users(auth, _)) => {
                 (self.auth, self.is_auth_dirty) = (Arc::new(self.auth.replaced_by(*auth)), true);
-                self.meta.chain.bytes(&self.auth.encode());
+                let encoded = self.auth.encode();
+                self.meta.chain.bytes(&encoded);
+                self.shared.space().users.set(encoded.len(), true);
             }
             Step::InTurn(_, Event::Force) => {
                 // The other side may have given out further revisions.

@@ -205,6 +205,7 @@ impl KvStateMachine {
             expects_repairs: false,
         };
         machine.count_responses();
+        machine.count_saved_users();
         Ok((machine, KvReader::new(shared, mark)))
     }
 
@@ -235,6 +236,10 @@ impl KvStateMachine {
         self.shared.space().responses = self.sessions.count_responses();
     }
 
+    fn count_saved_users(&self) {
+        self.shared.space().users.set(self.auth.encode().len(), false);
+    }
+
     /// Replaces the state with that of a new, complete store.
     fn switch(&mut self, loaded: Loaded) -> Result<(), StoreError> {
         let (last, applied) = (loaded.meta.applied, self.meta.applied);
@@ -254,6 +259,7 @@ impl KvStateMachine {
         let counts = SpaceCounts::of(&loaded.versions.index, self.meta.revision, self.meta.compacted);
         *self.shared.space() = counts;
         self.count_responses();
+        self.count_saved_users();
         let replaced = {
             let published = self.published();
             let mut view = self.shared.lock();
@@ -339,7 +345,8 @@ impl StateMachine for KvStateMachine {
             // The values of a running checkpoint have no file yet that a snapshot could link.
             versions.blocks.sizes().live_bytes + if versions.frozen.is_some() { self.frozen_bytes } else { 0 }
         };
-        Some(saved + self.unsaved_bytes + self.shared.space().responses.bytes)
+        let counts = self.shared.space();
+        Some(saved + self.unsaved_bytes + counts.responses.bytes + counts.users.bytes)
     }
 
     fn linked_bytes(&self) -> u64 {

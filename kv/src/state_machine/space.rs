@@ -12,7 +12,8 @@
 //! reserve has room to rewrite the largest value file. It also has room for a snapshot's links to all value files.
 //!
 //! Sessions keep responses, such as the old values of a delete. A large response is written with each checkpoint of its session,
-//! with each snapshot and with each copy, so the reserve has room for that too.
+//! with each snapshot and with each copy, so the reserve has room for that too. The same holds for large users and roles, which are written as a
+//! whole after each change.
 //!
 //! These numbers are estimates of one member. They decide whether a command is proposed, never what it does.
 
@@ -43,6 +44,9 @@ const LOW_SPACE_DIVISOR: u64 = 32;
 const RESPONSE_CHECKPOINT_COPIES: u64 = BATCH_COPIES;
 /// A kept response may be in one more checkpoint, in a snapshot, and in a copy of the store.
 const RESPONSE_CLEANUP_COPIES: u64 = RESPONSE_CHECKPOINT_COPIES + 2;
+
+/// Smaller users and roles are covered by the fixed reserve.
+const LARGE_USERS_BYTES: u64 = 64 << 10;
 
 /// The disk space that a session needs to keep a response of this size.
 pub(super) const fn response_disk_bytes(bytes: u64) -> u64 {
@@ -75,6 +79,34 @@ pub(super) struct KeptResponses {
     pub(super) session_bytes_max: u64,
 }
 
+/// The encoded users and roles, if they are large.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KeptUsers {
+    pub(super) bytes: u64,
+    /// Whether the next checkpoint writes them.
+    is_unsaved: bool,
+    /// Their largest size since the store was opened or copied. sled's file does not shrink with them.
+    peak_bytes: u64,
+}
+
+impl KeptUsers {
+    pub(super) fn set(&mut self, encoded_bytes: usize, is_unsaved: bool) {
+        let is_large = encoded_bytes as u64 >= LARGE_USERS_BYTES && !raft::mutant!("users-unreserved");
+        self.bytes = if is_large { encoded_bytes as u64 } else { 0 };
+        self.is_unsaved = is_unsaved;
+        self.peak_bytes = self.peak_bytes.max(self.bytes);
+    }
+
+    /// What a copy of the store would free.
+    pub(super) const fn dead_bytes(self) -> u64 {
+        BATCH_COPIES * (self.peak_bytes - self.bytes)
+    }
+
+    const fn unsaved_bytes(self) -> u64 {
+        if self.is_unsaved { self.bytes } else { 0 }
+    }
+}
+
 /// The counters of one state.
 #[derive(Debug, Default)]
 pub(super) struct SpaceCounts {
@@ -99,6 +131,7 @@ pub(super) struct SpaceCounts {
     /// How many value files there were at that step.
     pub(super) value_files: u64,
     pub(super) responses: KeptResponses,
+    pub(super) users: KeptUsers,
 }
 
 impl SpaceCounts {
@@ -138,10 +171,12 @@ impl SpaceCounts {
         self.unwritten_bytes = self.next_checkpoint_bytes();
         self.unsaved_bytes = 0;
         self.responses.unsaved_bytes = 0;
+        self.users.is_unsaved = false;
     }
 
     const fn next_checkpoint_bytes(&self) -> u64 {
-        self.unsaved_bytes + RESPONSE_CHECKPOINT_COPIES * self.responses.unsaved_bytes
+        self.unsaved_bytes
+            + RESPONSE_CHECKPOINT_COPIES * (self.responses.unsaved_bytes + self.users.unsaved_bytes())
     }
 
     pub(super) const fn checkpoint_written(&mut self, bytes: u64) {
@@ -159,6 +194,7 @@ impl SpaceCounts {
     /// A copy has replaced the store. It began when there were these `deleted_bytes`.
     pub(super) const fn copy_ended(&mut self, deleted_bytes: u64) {
         self.deleted_bytes = self.deleted_bytes.saturating_sub(deleted_bytes);
+        self.users.peak_bytes = self.users.bytes;
     }
 
     /// The index has dropped the tombstones below `floor`, so no snapshot or copy needs space for them. Without this, a member with
@@ -186,7 +222,7 @@ impl SpaceCounts {
         let in_snapshot = self.tombstone_bytes + self.deleted_bytes + link_bytes;
         let for_copy = store_bytes((self.row_bytes + self.deleted_bytes).saturating_sub(self.copied_bytes));
         let for_rewrite = if raft::mutant!("rewrite-unreserved") { 0 } else { self.largest_file_bytes };
-        let for_responses = RESPONSE_CLEANUP_COPIES * self.responses.bytes;
+        let for_responses = RESPONSE_CLEANUP_COPIES * (self.responses.bytes + self.users.bytes);
         SpaceNeeds {
             checkpoint_bytes: self.next_checkpoint_bytes() + self.unwritten_bytes,
             running_bytes: self.unwritten_bytes,

@@ -7,7 +7,8 @@
 //! One atomic batch replaces the tables of the old files by that of the new one, which is durable by then.
 //!
 //! The snapshot keeps the old files until the next one, and there is none while a file is damaged. So damaged files have the first claim
-//! on free space. If they do not all fit, each is rewritten alone, and its damaged original is freed in the snapshot too.
+//! on free space. If they would leave too little for the next repair or snapshot, each is rewritten alone, and its damaged original is freed in
+//! the snapshot too.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -268,7 +269,7 @@ impl ValueCleanup {
         }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
         for file in group.iter().filter(|file| *frees_links && !may_be_linked_as_remains(file, blocks)) {
-            blocks.value_dir().give_up(file.number);
+            blocks.value_dir().give_up(file);
         }
         Ok(Some(step_bytes as u64))
     }
@@ -277,13 +278,9 @@ impl ValueCleanup {
 /// Whether the file has a lost value whose bytes could not be read. Its [remains](crate::store::values::Remains) are then another name of
 /// the file, and may be readable again one day.
 fn may_be_linked_as_remains(file: &ValueFile, blocks: &Blocks) -> bool {
-    let lost = file.lacking();
-    if lost.is_empty() {
-        return false;
-    }
-    let linked = blocks.value_dir().remains.unreadable();
-    let is_linked = |slot| linked.iter().any(|(position, _)| *position == file.table.position(slot));
-    lost.into_iter().any(|(slot, _)| is_linked(slot)) || raft::mutant!("lost-value-keeps-link")
+    let lost: Vec<_> = file.lacking().into_iter().map(|(slot, _)| file.table.position(slot)).collect();
+    !lost.is_empty()
+        && (blocks.value_dir().remains.may_keep_file_of(&lost) || raft::mutant!("lost-value-keeps-link"))
 }
 
 /// Release 0.2.0 takes a hole for damage, and gives up its store.

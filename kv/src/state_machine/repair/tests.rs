@@ -165,7 +165,7 @@ fn links_freed_by_repairs(missing_files: u64, damage: impl Fn(&ValueFile, &Value
 }
 
 #[test]
-fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_not_fit_otherwise() {
+fn a_repaired_file_is_freed_in_the_snapshot_only_if_the_repairs_would_leave_too_little() {
     for (missing_files, expected) in [(2, [true, true]), (1, [true, false]), (0, [false, false])] {
         let (member, freed) = links_freed_by_repairs(missing_files, |file, _| {
             file.repair(0, Repair::Done(record::encode(file.table.position(0), VALUE).into()));
@@ -185,6 +185,30 @@ fn a_file_with_a_lost_value_is_freed_too_unless_its_bytes_may_become_readable() 
         file.repair(0, Repair::Lost);
     });
     assert_eq!(freed, [false, false]);
+}
+
+#[test]
+fn a_missing_file_is_freed_under_the_name_that_had_its_values() {
+    for is_found_by_table in [false, true] {
+        let member = Member::new(0, None);
+        let (dir, files) = member.reader.value_files();
+        let links = dir.store_dir().join("links");
+        std::fs::create_dir(&links).unwrap();
+        std::fs::rename(files[0].path(), links.join("7")).unwrap();
+        member.reader.verify_file(&files[0]);
+        let mut wanted = wanted_values(&member.reader.versions().0, 0, &files[0]).unwrap();
+        if is_found_by_table {
+            salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir(), &links);
+        } else {
+            salvage::from_files(&mut wanted, &*dir.disk, &files, std::slice::from_ref(&links));
+        }
+        let bytes = files[0].table.bytes();
+        drop(files);
+        let cleanup = member.machine.cleanup().unwrap();
+        while cleanup.step(bytes).unwrap().is_some() {}
+        assert_eq!(links.join("7").metadata().unwrap().len(), 0);
+        assert_eq!(member.reader.range(&Range::of(KeyRange::Key("k".into()))).unwrap().kvs[0].value, VALUE);
+    }
 }
 
 #[test]

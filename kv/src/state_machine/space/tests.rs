@@ -6,8 +6,8 @@ use raft::state_machine::StateMachine;
 
 use super::*;
 use crate::command::{
-    AuthChange, Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Put, SessionId,
-    SessionStamp,
+    Access, AuthChange, Caller, Command, CommandBody, DeleteRange, KeyRange, LeaseId, Operation, Permission,
+    Put, SessionId, SessionStamp,
 };
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
 use crate::store::{MemoryDisk, StoreKind};
@@ -276,4 +276,26 @@ fn the_reserve_has_room_for_the_links_of_a_snapshot() {
     let needs = SpaceCounts { value_files: 100, ..SpaceCounts::default() }.needs();
     assert_eq!(needs.link_bytes, 100 * LINK_BYTES);
     assert!(needs.cleanup_bytes >= needs.link_bytes);
+}
+
+#[test]
+fn large_roles_are_in_the_reserve_and_their_deletion_frees_the_store() {
+    let mut member = Member::with_values_of(10);
+    let reserve = |member: &Member| member.machine.shared.space().needs().cleanup_bytes;
+    let before = reserve(&member);
+    member.operate(Operation::Auth(AuthChange::AddRole { name: "large".into() }));
+    for key in 0..10 {
+        let permission = Permission { range: KeyRange::Key(vec![key; 10_000].into()), access: Access::Read };
+        member.operate(Operation::Auth(AuthChange::GrantPermission { role: "large".into(), permission }));
+    }
+    member.checkpoint();
+    assert!(reserve(&member) >= before + 500_000, "{}", reserve(&member));
+
+    let store = member.reader.stats().unwrap().store_number;
+    member.operate(Operation::Auth(AuthChange::DeleteRole { name: "large".into() }));
+    member.checkpoint();
+    assert_eq!(reserve(&member), before);
+    let cleanup = member.machine.cleanup().unwrap();
+    while cleanup.step(before + 100_000).unwrap().is_some() {}
+    assert_eq!(member.reader.stats().unwrap().store_number, store + 1, "it is copied once");
 }

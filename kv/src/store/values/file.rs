@@ -5,10 +5,10 @@
 //! one in its table. Later reads only compare the record's checksum with the confirmed one, and need no row. A value with a
 //! [fingerprint](Fingerprints) is compared with that at each read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -44,6 +44,8 @@ pub(crate) struct ValueFile {
     confirmed: Box<[AtomicU32]>,
     /// The number of the last error, if it was [caused by this process](is_caused_by_process). Otherwise 0.
     process_errno: AtomicI32,
+    /// See [`note_twin`](Self::note_twin).
+    twins: Mutex<BTreeSet<PathBuf>>,
 }
 
 /// What the bytes in a slot are.
@@ -69,7 +71,27 @@ impl ValueFile {
             damage: Mutex::default(),
             confirmed,
             process_errno: AtomicI32::new(0),
+            twins: Mutex::default(),
         }
+    }
+
+    /// Notes a *twin*: a file in which one of its values was found, and which has no values of other files. That is a snapshot's link
+    /// if this file is missing, or a file of a lost store. Whatever replaces this file replaces its twins too.
+    pub(crate) fn note_twin(&self, path: &Path) {
+        if !raft::mutant!("lost-name-keeps-link") {
+            self.twins.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
+        }
+    }
+
+    pub(crate) fn has_twin(&self, path: &Path) -> bool {
+        self.twins.lock().unwrap_or_else(PoisonError::into_inner).contains(path)
+    }
+
+    /// Its own path, and those of its twins.
+    pub(super) fn paths_with_twins(&self) -> BTreeSet<PathBuf> {
+        let mut paths = self.twins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        paths.insert(self.path());
+        paths
     }
 
     pub(crate) fn path(&self) -> PathBuf {

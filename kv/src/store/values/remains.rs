@@ -80,6 +80,18 @@ impl Remains {
 
     /// The places that were [kept](Self::keep_unreadable), with the positions of their values.
     pub(crate) fn unreadable(&self) -> Vec<(Position, Place)> {
+        self.list_unreadable().unwrap_or_default()
+    }
+
+    /// Whether a file may be kept for one of these values. That is assumed if the folder cannot be read.
+    pub(crate) fn may_keep_file_of(&self, values: &[Position]) -> bool {
+        match self.list_unreadable() {
+            Ok(places) => places.iter().any(|(position, _)| values.contains(position)),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    fn list_unreadable(&self) -> io::Result<Vec<(Position, Place)>> {
         let parse = |name: &String| {
             let numbers: Vec<u64> =
                 name.split(['-', '.']).map(|it| it.parse().ok()).collect::<Option<_>>()?;
@@ -91,7 +103,7 @@ impl Remains {
                 Place { path: self.path.join(name), bytes },
             ))
         };
-        self.disk.list(&self.path).unwrap_or_default().iter().filter_map(parse).collect()
+        Ok(self.disk.list(&self.path)?.iter().filter_map(parse).collect())
     }
 
     /// Removes the kept files of the values for which `is_settled` holds: the store has them again, or nobody can read them.
@@ -108,6 +120,15 @@ mod tests {
     use raft::disk::RealDisk;
 
     use super::*;
+
+    #[test]
+    fn a_folder_that_cannot_be_listed_may_keep_any_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let remains = Remains::new(Arc::new(RealDisk), dir.path());
+        assert!(!remains.may_keep_file_of(&[Position::default()]));
+        std::fs::write(&remains.path, "no folder").unwrap();
+        assert!(remains.may_keep_file_of(&[Position::default()]));
+    }
 
     #[test]
     fn damaged_records_take_only_a_part_of_the_free_space() {
