@@ -177,6 +177,11 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     expect(&second, "promote --accept-loss", 0, "takes writes");
     expect(&second, &format!("lease ttl {} --json", lease.trim()), 0, "601000");
     expect(&second, "put k 2", 0, "");
+    let mut restored = Single::started(&[]);
+    expect(&restored, "put k 1", 0, "");
+    restored.start(&[&source(&first)]);
+    wait_for(&restored, "status", "takes writes too");
+    drop(restored);
 
     let [third, fourth] = [(); 2].map(|()| Single::started(&[&source(&first)]));
     for standby in [&third, &fourth] {
@@ -262,11 +267,25 @@ fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
     old.start(&[]);
     expect(&old, "put k 1", 0, "");
     expect(&node, "cut --skip-address-check", 0, "takes writes");
+    assert_eq!(old.post("auth/user/add", "", r#"{"name": "new", "password": "p"}"#).status, 200);
+    expect(&node, "cut back", 2, "users have changed since the cut");
+    expect(&node, "cut back --accept-differences --dry-run", 0, "");
 
-    old.process = None;
-    std::fs::remove_dir_all(old.path("data")).unwrap();
-    old.start(&[]);
-    run(eventually("it has a mark", || ready(old.post("lease/leases", "", "{}").body.contains("\"ID\""))));
+    for has_way_back in [true, false] {
+        old.process = None;
+        if !has_way_back {
+            expect(&node, "cut finish", 0, "");
+        }
+        std::fs::remove_dir_all(old.path("data")).unwrap();
+        old.start(&[]);
+        let has_mark = || {
+            let listed: Value = serde_json::from_str(&old.post("lease/leases", "", "{}").body).unwrap();
+            listed["leases"][0]["ID"]
+                .as_str()
+                .is_some_and(|id| id.parse::<u64>().unwrap() >> 40 == 0x72_6b_76)
+        };
+        run(eventually("it has a mark", || ready(has_mark())));
+    }
 }
 
 #[test]

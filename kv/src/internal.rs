@@ -14,7 +14,7 @@ pub use crate::recovery::scratch::temporary_store_bytes;
 pub use crate::server::program::{Host, preflight, supervise};
 pub use crate::server::service::follow::{
     AskError, ProposeError, Recipient, ask_agent, compacts_automatically, expect_users_of_source,
-    propose_step, set_source_has_users,
+    propose_step, set_source_needs_login,
 };
 pub use crate::server::service::health::{
     healing_obstacle, health_reports, is_stranded, own_health, set_follower_health, until_stranded,

@@ -112,7 +112,7 @@ pub(crate) struct CutArgs {
     /// Do not check that each address that the source advertises leads to a front of this cluster. A client that stays at the source loses its leases. Implies --accept-differences
     #[arg(long)]
     pub(crate) skip_address_check: bool,
-    /// Go on although this cluster has other certificates, rights or limits than the source
+    /// Go on although this cluster has other certificates, rights or limits than the source. For `back`: although the source has other users
     #[arg(long, global = true)]
     pub(crate) accept_differences: bool,
     #[command(flatten)]

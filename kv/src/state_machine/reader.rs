@@ -33,7 +33,7 @@ pub struct KvReader {
     /// Whether the users in the state are recent enough to judge callers. See [`gated`](Self::gated).
     knows_rights: Arc<AtomicBool>,
     /// Whether the store that this cluster copies has authentication, as far as this member has seen.
-    source_has_users: Arc<AtomicBool>,
+    source_needs_login: Arc<AtomicBool>,
     /// Values of this length go to value files.
     pub(super) value_bytes_min: usize,
 }
@@ -67,7 +67,7 @@ impl KvReader {
             shared,
             mark: Arc::new(mark),
             knows_rights: Arc::new(true.into()),
-            source_has_users: Arc::default(),
+            source_needs_login: Arc::default(),
             value_bytes_min,
         }
     }
@@ -95,14 +95,17 @@ impl KvReader {
         if self.knows_rights() { Ok(self.auth()) } else { Err(AuthError::Behind) }
     }
 
-    pub(crate) fn set_source_has_users(&self, has_users: bool) {
-        self.source_has_users.store(has_users, Ordering::Release);
+    pub(crate) fn set_source_needs_login(&self, needs_login: bool) {
+        self.source_needs_login.store(needs_login, Ordering::Release);
     }
 
     /// A copy without authentication must serve nobody once its source has enabled that.
+    pub(crate) fn awaits_users_of_source(&self) -> bool {
+        self.source_needs_login.load(Ordering::Acquire) && !self.auth().is_enabled()
+    }
+
     fn may_judge_callers(&self) -> bool {
-        let is_too_open = self.source_has_users.load(Ordering::Acquire) && !self.auth().is_enabled();
-        self.knows_rights() && !is_too_open
+        self.knows_rights() && !self.awaits_users_of_source()
     }
 
     /// Call it before the state is read, which then is at least as new as when the gate opened.

@@ -55,7 +55,9 @@ fn subcommands(page: &mut String, parent: &Command) {
             command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
         let name = command.get_bin_name().unwrap();
         writeln!(page, "\n## {name}\n\n{}.", about.trim_end_matches('.')).unwrap();
-        options(page, command.get_arguments().filter(|arg| !arg.is_global_set()));
+        let is_inherited =
+            |arg: &Arg| arg.is_global_set() && parent.get_arguments().any(|it| it.get_id() == arg.get_id());
+        options(page, command.get_arguments().filter(|arg| !is_inherited(arg)));
         if let Some(more) = command.get_after_long_help().or(command.get_after_help()) {
             writeln!(page, "\n```text\n{more}\n```").unwrap();
         }

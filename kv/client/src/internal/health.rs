@@ -51,6 +51,8 @@ pub enum Obstacle {
     ApplyStalled,
     /// Its front holds clients, because it does not know which side takes writes.
     FrontHolds,
+    /// It refuses all clients, because its source has enabled authentication and it has not stored that yet.
+    AwaitsUsers,
     /// The last attempt of one of its jobs with the source has failed.
     SourceFailing,
     /// Some of its values are being repaired. It serves all others.
@@ -65,7 +67,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// All obstacles, with their names on the wire and in JSON.
-    const NAMED: [(Self, &str); 16] = [
+    const NAMED: [(Self, &str); 17] = [
         (Self::Starting, "starting"),
         (Self::NotVoter, "not_voter"),
         (Self::ShortOfSpace, "short_of_space"),
@@ -77,6 +79,7 @@ impl Obstacle {
         (Self::Unmeasured, "unmeasured"),
         (Self::ApplyStalled, "apply_stalled"),
         (Self::FrontHolds, "front_holds"),
+        (Self::AwaitsUsers, "awaits_users"),
         (Self::SourceFailing, "source_failing"),
         (Self::ValuesDamaged, "values_damaged"),
         (Self::Disconnected, "disconnected"),
@@ -102,7 +105,7 @@ impl Obstacle {
             Self::DiskStalled => &[Vote, Store, Lead],
             Self::Blocked | Self::StateBehind | Self::ApplyStalled | Self::Lagging => &[Serve, Lead],
             Self::AwaitsVoter => &[Store],
-            Self::FrontHolds => &[Serve],
+            Self::FrontHolds | Self::AwaitsUsers => &[Serve],
             Self::ValuesDamaged | Self::SourceFailing => &[Lead],
         }
     }
@@ -127,6 +130,9 @@ impl fmt::Display for Obstacle {
             }
             Self::ApplyStalled => "takes long to apply an entry",
             Self::FrontHolds => "has a front that holds its clients",
+            Self::AwaitsUsers => {
+                "refuses all clients until it can store that its source has enabled authentication"
+            }
             Self::SourceFailing => "has a problem with its source",
             Self::ValuesDamaged => "repairs damaged values",
             Self::Disconnected => "does not reach all other voters that run",

@@ -8,7 +8,8 @@ use kv::server::FollowView;
 use raft::clock::BoxFuture;
 
 use super::{
-    Follower, Notes, Problem, copies, copy, hashes, is_switching, leases, mirror, mirrors, old_source, upkeep,
+    Follower, Notes, Problem, copies, copy, has_own_keys, hashes, is_switching, leases, mirror, mirrors,
+    old_source, upkeep,
 };
 
 /// The first and the longest pause before a job begins again.
@@ -25,7 +26,10 @@ impl Follower {
         let is_idle = |view: &FollowView| matches!(view.state.phase, Phase::Own | Phase::TookOver);
         let is_linked = |view: &FollowView| copies(view) || mirrors(view);
         let is_following = |view: &FollowView| view.state.phase == Phase::Following;
-        let has_left = |view: &FollowView| view.state.phase == Phase::TookOver && view.state.takes_writes();
+        // A restored standby has keys of its own.
+        let has_left = |view: &FollowView| {
+            (view.state.phase == Phase::TookOver || has_own_keys(view)) && view.state.takes_writes()
+        };
 
         let may_begin = move |view: &FollowView| leads(is_idle)(view).zip(Some(view.state.fence));
         let polls = move |view: &FollowView| leads(is_following)(view).zip(Some(view.state.turn));
@@ -38,7 +42,9 @@ impl Follower {
             (mirrors(view) || view.state.phase == Phase::Cutting(Via::Fronts)).then_some(())
         };
         let keeps_mark = |view: &FollowView| {
-            (self.setup.front.is_some() && view.state.phase == Phase::TookOver).then_some(())
+            let may_have_cut =
+                matches!(view.state.phase, Phase::Mirroring | Phase::TookOver) || has_own_keys(view);
+            (self.setup.front.is_some() && may_have_cut).then_some(())
         };
         let jobs: [BoxFuture<'_, Infallible>; 15] = [
             Box::pin(self.forget_earlier_terms()),

@@ -90,7 +90,9 @@ impl Follower {
     /// Sets the mark unless the source has one. It may have been restored from a backup, or silent at a forced promotion.
     pub(super) async fn restore_mark(&self, session: &Session) -> Result<(), Problem> {
         let state = self.view().state;
-        let is_outdated = matches!(state.phase, Phase::Mirroring | Phase::TookOver);
+        // The front of a cluster that was restored after a cut serves it because it has seen the mark.
+        let is_outdated = matches!(state.phase, Phase::Mirroring | Phase::TookOver)
+            || (state.phase == Phase::Own && self.setup.front.as_ref().is_some_and(|front| front.serves()));
         if !is_outdated || find_mark(session).await?.is_some() || raft::mutant!("mark-set-once") {
             return Ok(());
         }

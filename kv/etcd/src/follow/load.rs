@@ -134,6 +134,9 @@ impl Follower {
         let downloaded = session.download((&disk, &path), &*self.worker, progress).await;
         self.notes().rest_ends = Some(self.clock.now() + (REST_FACTOR * self.since(began)).min(REST_MAX));
         downloaded.map_err(|problem| match problem {
+            Problem::NoRoom { .. } if self.view().revision == 1 => {
+                Problem::Uncopyable(format!("the source ({problem}); enlarge this cluster's disks"))
+            }
             Problem::NoRoom { .. } => Problem::Uncopyable(format!("the source ({problem}); {IF_FULL}")),
             other => other,
         })?;
@@ -230,8 +233,7 @@ impl Follower {
         };
         let mut versions = import.versions()?;
         let state_bytes = self.on_worker(move || kv::internal::state_bytes(&mut versions)).await??;
-        // The quota also counts the log, and old data that waits for the next snapshot.
-        let needed = import.bytes + state_bytes + (quota_bytes / 4).min(MARGIN_BYTES_MAX);
+        let needed = quota_for_reload(import.bytes, state_bytes);
         if needed <= quota_bytes {
             return Ok(());
         }
@@ -277,6 +279,12 @@ impl Follower {
         }
         Ok(deletions)
     }
+}
+
+/// The quota in which a snapshot of the source and its state fit. A quota also counts the log, and old data that waits for the next snapshot.
+fn quota_for_reload(snapshot_bytes: u64, state_bytes: u64) -> u64 {
+    let bytes = snapshot_bytes + state_bytes;
+    bytes + (bytes / 3).min(MARGIN_BYTES_MAX)
 }
 
 /// The next versions after a revision. Empty at the end.

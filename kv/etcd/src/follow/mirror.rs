@@ -53,7 +53,7 @@ impl Follower {
     pub(super) async fn mirror(&self) -> Result<(), Problem> {
         self.mirrored.send_replace(0);
         self.granted.lock().await.clear();
-        let session = self.outdated_source().await?;
+        let session = self.session().await?;
         let Err(halt) = Box::pin(self.replay_all(&session)).await;
         match halt {
             Halt::Retry(problem) => Err(problem),

@@ -6,7 +6,8 @@
 //! |---|---|---|
 //! | `copy`, `load` | proposes the source's revisions, from a watch or from a snapshot | the leader, while it follows |
 //! | `upkeep` | begins to follow; copies compactions | the leader |
-//! | `users` | copies the users; refuses clients until then | the leader; each member |
+//! | `users` | copies the users | the leader |
+//! | `open_copy` | refuses strangers as soon as the source does | each member, while there is no authentication |
 //! | `hashes` | compares the two histories | the leader |
 //! | `mirror`, `transactions` | replays this cluster's revisions into the source | the leader, on the way back |
 //! | `leases` | copies leases in both directions; keeps those of the source alive | the leader; each member |
@@ -28,6 +29,7 @@ mod load;
 mod message;
 mod mirror;
 mod old_source;
+mod open_copy;
 pub(crate) mod problem;
 mod report;
 mod source;
@@ -181,6 +183,11 @@ fn mirrors(view: &FollowView) -> bool {
     matches!(view.state.phase, Phase::Mirroring | Phase::Returning)
 }
 
+/// Whether the cluster has keys without ever having followed, as after a restore.
+fn has_own_keys(view: &FollowView) -> bool {
+    view.state.phase == Phase::Own && view.revision > 1
+}
+
 fn is_switching(view: &FollowView) -> bool {
     matches!(view.state.phase, Phase::Cutting(_) | Phase::Returning)
 }
@@ -295,7 +302,10 @@ impl Follower {
                 return Ok(Vec::from_iter(self.setup.source.accepts_password(login).await.map(u8::from)));
             }
             Message::CopyUsers => _ = self.wants_snapshot.send_replace(true),
-            Message::Prepare { renews_leases } => self.prepare(renews_leases).await?,
+            Message::Prepare { renews_leases } => {
+                let behind_front = self.prepare(renews_leases).await?;
+                return Ok(behind_front.map(|id| id.to_le_bytes().to_vec()).unwrap_or_default());
+            }
             Message::Drain { turn } => self.drain(turn).await?,
             Message::CompareSettings => {
                 if let Some(compare) = &self.setup.compare_tls {

@@ -16,26 +16,20 @@ const REPORTED_FOR: Duration = Duration::from_secs(60);
 
 impl Follower {
     /// Makes each front that starts hold its clients, even if its member has lost its data.
+    ///
+    /// A restore can give the source another id, and leave only one of its machines. It is as outdated as before, and a front without
+    /// a member knows no id. So each member marks whatever store stands behind its own front.
     pub(super) async fn keep_source_marked(&self) -> Result<(), Problem> {
+        let cluster = if raft::mutant!("new-source-unmarked") { self.view().state.source } else { 0 };
         loop {
             // A source that is gone for good is no problem.
-            let _ = async { self.restore_mark(&self.outdated_source().await?).await }.await;
+            if let Ok(session) = self.setup.source.session_at(0, cluster).await
+                && session.cluster != self.cluster()
+            {
+                let _ = self.restore_mark(&session).await;
+            }
             self.sleep(PAUSE).await;
         }
-    }
-
-    /// A session with the source after a cut. A restore can give the source another id. It is refused then, but is as outdated as before,
-    /// and a front without a member knows no id. So whatever store stands behind this member's front gets a mark.
-    pub(super) async fn outdated_source(&self) -> Result<Session, Problem> {
-        let session = self.session().await;
-        let is_replaced = session.as_ref().is_err_and(Problem::is_other_cluster);
-        if is_replaced && self.setup.front.is_some() && !raft::mutant!("new-source-unmarked") {
-            let behind_front = self.setup.source.session_at(0, 0).await?;
-            if behind_front.cluster != self.cluster() {
-                self.restore_mark(&behind_front).await?;
-            }
-        }
-        session
     }
 
     /// Reports a split brain. It does not close the source: a forced promotion may be a drill beside production.
@@ -56,7 +50,7 @@ impl Follower {
         }
         while session.report().await?.is_some_and(|report| report.takes_writes) {
             self.note_split_brain(format!(
-                "the source at {} takes writes too; stop it, and make it a standby with empty data directories",
+                "the source at {} takes writes too; stop one of the two, and make it a standby with empty data directories",
                 session.endpoint.name()
             ));
             self.sleep(PAUSE).await;

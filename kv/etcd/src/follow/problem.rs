@@ -16,7 +16,7 @@ pub enum Problem {
     /// The source answers, but not to this caller.
     #[error(
         "the source at {endpoint} refuses: {reason}; give a user with the role `root` with --source-user and --source-password-file. \
-         A member reads that file again after each refusal"
+         New flags need a restart, but a new password in that file does not"
     )]
     LoginRefused {
         /// The member of the source.
@@ -85,15 +85,6 @@ impl Problem {
         match self {
             Self::LoginRefused { .. } => true,
             Self::Everywhere(problems) => problems.iter().any(Self::is_login_refused),
-            _ => false,
-        }
-    }
-
-    /// Whether another store answers at an address of the source.
-    pub(super) fn is_other_cluster(&self) -> bool {
-        match self {
-            Self::OtherCluster { .. } => true,
-            Self::Everywhere(problems) => problems.iter().any(Self::is_other_cluster),
             _ => false,
         }
     }

@@ -131,13 +131,14 @@ impl Follower {
         }
         let failures: BTreeSet<&String> = notes.problems.values().map(|failure| &failure.text).collect();
         report.problems = failures.into_iter().cloned().collect();
-        if view.state.phase == Phase::TookOver {
+        if matches!(view.state.phase, Phase::Own | Phase::TookOver) && view.state.takes_writes() {
             report.problems.extend(notes.split_brain.clone());
         }
         if self.setup.front.as_ref().is_some_and(|front| front.bypasses_cluster()) {
             report.problems.push(
-                "the fronts pass their clients to the source, whose writes this cluster does not get; to follow it, start this \
-                 cluster with empty data directories"
+                "the fronts pass their clients to the source, whose writes this cluster does not get. To follow it, start this \
+                 cluster with empty data directories. If this cluster has the newer keys, as after a restore of both, stop the source, and \
+                 replace --front and --source by the front's URLs in --listen-client-urls"
                     .to_owned(),
             );
         }

@@ -1,7 +1,7 @@
 //! Calls to the source.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response};
 use kv::command::{LeaseId, Revision};
-use raft::clock::{self, BoxFuture, SharedClock};
+use raft::clock::{self, BoxFuture, Monotonic, SharedClock};
 use tokio::sync::oneshot;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
@@ -28,7 +28,9 @@ use crate::services::{Entropy, ServiceOptions};
 /// How long a call may take that does little.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member of the source may take to answer, before the next one is asked.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each check of a password costs etcd about 70 ms of CPU time. So after a refusal, a member waits this long until the next login.
+const LOGIN_PAUSE: Duration = Duration::from_secs(5);
 
 type Call = dyn Fn(Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Status>> + Send + Sync;
 
@@ -41,6 +43,8 @@ pub struct Endpoint {
     name: Arc<str>,
     call: Arc<Call>,
     token: Arc<Mutex<Option<HeaderValue>>>,
+    /// The cluster id in its last answer; 0 if that is not known.
+    cluster: Arc<AtomicU64>,
 }
 
 impl Endpoint {
@@ -57,7 +61,7 @@ impl Endpoint {
                 channel.call(request).await.map_err(status)
             })
         };
-        Self { name: name.into(), call: Arc::new(call), token: Arc::default() }
+        Self { name: name.into(), call: Arc::new(call), token: Arc::default(), cluster: Arc::default() }
     }
 
     /// The same member, for calls with another token or without one.
@@ -67,6 +71,14 @@ impl Endpoint {
 
     pub(super) fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(super) fn note_cluster(&self, cluster: u64) {
+        self.cluster.store(cluster, Ordering::Relaxed);
+    }
+
+    pub(super) fn last_cluster(&self) -> Option<u64> {
+        Some(self.cluster.load(Ordering::Relaxed)).filter(|cluster| *cluster != 0)
     }
 
     fn set_token(&self, token: Option<HeaderValue>) {
@@ -99,6 +111,8 @@ pub struct Source {
     preferred: AtomicUsize,
     login: Mutex<Option<pb::AuthenticateRequest>>,
     pub(crate) read_password: Option<ReadPassword>,
+    /// When the source has last refused the password, and how.
+    refusal: Mutex<Option<(Monotonic, Status)>>,
     clock: SharedClock,
     pub(crate) entropy: Entropy,
 }
@@ -110,6 +124,8 @@ pub(crate) struct Session {
     clock: SharedClock,
     /// The source's cluster id.
     pub(super) cluster: u64,
+    /// The id of the member that has answered.
+    pub(super) member: u64,
     /// Includes all that the source had acknowledged when the session began.
     pub(crate) revision: Revision,
     /// False if the source is raftkv and takes no writes, so that another store may have newer ones.
@@ -126,6 +142,7 @@ impl Source {
             preferred: AtomicUsize::new(0),
             login: Mutex::default(),
             read_password: None,
+            refusal: Mutex::default(),
             clock,
             entropy,
         }
@@ -141,12 +158,23 @@ impl Source {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The operator may have changed the password, and written the new one to its file.
-    fn renew_password(&self) {
+    fn refusal(&self) -> MutexGuard<'_, Option<(Monotonic, Status)>> {
+        self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Repeats a recent refusal of the password. After an older one, the operator may have written a new password to its file.
+    fn prepare_login(&self) -> Result<(), Status> {
+        let mut refusal = self.refusal();
+        let Some((at, status)) = refusal.as_ref() else { return Ok(()) };
+        if self.clock.now().since(*at) < LOGIN_PAUSE {
+            return Err(status.clone());
+        }
+        *refusal = None;
         let password = self.read_password.as_ref().and_then(|read| read());
         if let Some((login, password)) = self.login().as_mut().zip(password) {
             login.password = password;
         }
+        Ok(())
     }
 
     pub(super) fn clock(&self) -> SharedClock {
@@ -168,13 +196,20 @@ impl Source {
         Err(Problem::Everywhere(failures))
     }
 
-    /// A session with each member, for questions that need neither a login nor a majority. Their ids and revisions are 0.
+    /// A session with each member, without a first call or a login. Their ids and revisions are 0.
     pub(super) fn unchecked_sessions(&self) -> Vec<Session> {
         self.endpoints.iter().map(|endpoint| self.unchecked_session(endpoint)).collect()
     }
 
     fn unchecked_session(&self, endpoint: &Endpoint) -> Session {
-        Session { endpoint: endpoint.clone(), clock: self.clock(), cluster: 0, revision: 0, is_current: true }
+        Session {
+            endpoint: endpoint.clone(),
+            clock: self.clock(),
+            cluster: 0,
+            member: 0,
+            revision: 0,
+            is_current: true,
+        }
     }
 
     pub(super) async fn session_at(&self, at: usize, cluster: u64) -> Result<Session, Problem> {
@@ -206,11 +241,17 @@ impl Source {
                 Problem::Unreachable { endpoint, cause: cause(&status) }
             }
         })?;
+        endpoint.note_cluster(header.cluster_id);
         if cluster != 0 && header.cluster_id != cluster {
             let endpoint = endpoint.name.to_string();
             return Err(Problem::OtherCluster { endpoint, found: header.cluster_id, expected: cluster });
         }
-        Ok(Session { cluster: header.cluster_id, revision: number(header.revision), ..session })
+        Ok(Session {
+            cluster: header.cluster_id,
+            member: header.member_id,
+            revision: number(header.revision),
+            ..session
+        })
     }
 
     /// Early releases of etcd 3.4 do. Go's client sends its old token with each login.
@@ -237,6 +278,7 @@ impl Source {
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
+        self.prepare_login()?;
         let Some(login) = self.login().clone() else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.
         let mut anonymous = AuthClient::new(session.endpoint.with_token(None));
@@ -247,7 +289,7 @@ impl Source {
             }
             Err(status) => {
                 if Refusal::of(&status) == Some(Refusal::WrongPassword) {
-                    self.renew_password();
+                    *self.refusal() = Some((self.clock.now(), status.clone()));
                 }
                 return Err(status);
             }

@@ -54,7 +54,11 @@ impl Follower {
             }
             let session = match self.setup.source.session(view.state.fence.map_or(0, |fence| fence.by)).await
             {
-                Err(_) if view.state.fence.is_none() && self.is_source_an_empty_copy().await => {
+                Err(problem)
+                    if problem.is_unreachable()
+                        && view.state.fence.is_none()
+                        && self.is_source_an_empty_copy().await =>
+                {
                     return Err(BOTH_EMPTY.into());
                 }
                 session => session?,
@@ -101,13 +105,7 @@ impl Follower {
         }
         for round in 0.. {
             let view = self.view();
-            let session = match self.session().await {
-                Err(problem) if problem.is_login_refused() => {
-                    self.refuse_strangers().await?;
-                    return Err(problem);
-                }
-                session => session?,
-            };
+            let session = self.session().await?;
             self.note_contact(session.revision);
             if view.state.users.is_some() && !view.state.is_loading(view.revision) {
                 self.copy_compaction(&session, state.turn).await?;

@@ -1,9 +1,8 @@
 //! Keeps the copy's users equal to the source's. A watch shows no change of users, and only a snapshot has their passwords.
 //!
 //! A copy must not show a key to somebody whom the source would refuse. So it takes new keys only after it has seen that the source
-//! still has the same users. If the source begins to refuse strangers, the copy does too, before it has the new users.
+//! still has the same users. `open_copy` covers the time after the source has enabled authentication.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,8 +16,7 @@ use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
 use super::problem::Refusal;
-use super::source::probe;
-use super::upkeep::POLL_PAUSE;
+use super::source::{CALL_TIMEOUT, probe};
 use super::{Follower, Message, Problem, Session};
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -27,9 +25,9 @@ use crate::proto::etcdserverpb::{self as pb};
 /// A bit in an identity. Release 0.3.0 copies the users without their revision, and does not set it. So its copy counts as outdated.
 const WITH_REVISION: u64 = 1 << 63;
 /// The bit of an identity that says that authentication is enabled.
-const ENABLED: u64 = 1;
+pub(super) const ENABLED: u64 = 1;
 /// The identity of a copy's users that are known to be outdated. No source has it.
-const OUTDATED: u64 = WITH_REVISION | ENABLED;
+pub(super) const OUTDATED: u64 = WITH_REVISION | ENABLED;
 
 /// An older copy of the passwords was made for a command that has ended.
 const PASSWORDS_AGE_MAX: Duration = Duration::from_secs(30);
@@ -50,7 +48,7 @@ impl SourceUsers {
 
     /// Whether these were copied last, also by release 0.3.0.
     pub(super) fn are_those_of(self, view: &FollowView) -> bool {
-        view.state.users.is_some_and(|copied| copied | WITH_REVISION == self.identity | WITH_REVISION)
+        view.state.users.is_some_and(|copied| (copied | WITH_REVISION) == (self.identity | WITH_REVISION))
     }
 }
 
@@ -136,7 +134,7 @@ impl Session {
     }
 
     /// Needs no login, and writes nothing to the source's log. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
-    async fn has_authentication(&self) -> Result<bool, Problem> {
+    pub(super) async fn has_authentication(&self) -> Result<bool, Problem> {
         let has_tls = self.endpoint.name().starts_with("https");
         Ok(self.read_without_token().await?.is_some() || (has_tls && self.takes_logins().await?))
     }
@@ -145,7 +143,10 @@ impl Session {
     pub(super) async fn read_without_token(&self) -> Result<Option<Refusal>, Problem> {
         let mut client = KvClient::new(self.endpoint.with_token(None));
         match self.call(client.range(probe(0, true))).await {
-            Ok(_) => Ok(None),
+            Ok(answer) => {
+                self.endpoint.note_cluster(answer.header.unwrap_or_default().cluster_id);
+                Ok(None)
+            }
             Err(status) => match Refusal::of(&status) {
                 Some(refusal) if refusal.concerns_login() => Ok(Some(refusal)),
                 _ => Err(status.into()),
@@ -184,11 +185,15 @@ pub(crate) async fn accepts_login(
         Some(*answer.ok()?.first()? == 1)
     };
     let Some(is_accepted) = ask_source(Recipient::Own, login).await else {
-        // The others do not get the password, because the members may talk without TLS.
-        let members = api.follow().members().into_iter();
-        let asked =
-            members.map(|member| ask_source(Recipient::Member(member), pb::AuthenticateRequest::default()));
-        if join_all(asked).await.iter().any(Option::is_some) {
+        // An empty login shows whether a member reaches the source. It does not get the password, because members may talk without TLS.
+        let reaches_source = async |member| {
+            tokio::select! {
+                biased;
+                answer = ask_source(Recipient::Member(member), pb::AuthenticateRequest::default()) => answer.is_some(),
+                () = api.sleep(CALL_TIMEOUT) => false,
+            }
+        };
+        if join_all(api.follow().members().into_iter().map(reaches_source)).await.contains(&true) {
             return Err(Status::unavailable(
                 "this member cannot ask its source about the password; use another member",
             ));
@@ -230,55 +235,6 @@ impl Follower {
         Ok(())
     }
 
-    /// Enables authentication with the users that the copy has. A snapshot takes long, and without a login there is none at all.
-    pub(super) async fn refuse_strangers(&self) -> Result<(), Problem> {
-        let _copying = self.copying_users.lock().await;
-        let view = self.view();
-        if !is_open_copy(&view) || raft::mutant!("copy-stays-open") {
-            return Ok(());
-        }
-        let own = self.api.access().auth_of_member().await.map_err(|error| error.to_string())?;
-        // An identity from release 0.3.0 does not tell that.
-        if own.is_enabled() {
-            return Ok(());
-        }
-        let mut secret = vec![0; 32];
-        (self.setup.source.entropy)(&mut secret).map_err(|error| error.to_string())?;
-        tracing::warn!(
-            "the source has enabled authentication, so this cluster refuses clients without a user"
-        );
-        let closed = kv::internal::with_authentication(&own, secret.into());
-        self.decide(view.state.turn, Event::Users(Box::new(closed), OUTDATED)).await
-    }
-
-    /// [`refuse_strangers`](Self::refuse_strangers) needs a majority that can store an entry. So each member of an open copy also asks
-    /// the source itself, and refuses all clients until it has that entry.
-    pub(super) async fn guard_open_copy(&self) -> Infallible {
-        loop {
-            self.api.follow().until(is_open_copy).await;
-            tokio::select! {
-                biased;
-                _ = self.api.follow().until(|view| !is_open_copy(view)) => {}
-                never = self.poll_authentication() => match never {},
-            }
-            kv::internal::set_source_has_users(&self.api, false);
-        }
-    }
-
-    /// While the source is silent, its last answer holds.
-    async fn poll_authentication(&self) -> Infallible {
-        loop {
-            for session in self.setup.source.unchecked_sessions() {
-                if let Ok(is_enabled) = session.has_authentication().await {
-                    let is_enabled = is_enabled && !raft::mutant!("lone-copy-stays-open");
-                    kv::internal::set_source_has_users(&self.api, is_enabled);
-                    break;
-                }
-            }
-            self.sleep(POLL_PAUSE).await;
-        }
-    }
-
     /// Replaces this cluster's users by the source's, unless it has them already. Each replacement raises their revision, which would
     /// end tokens that the source still accepts.
     pub(super) async fn copy_users(
@@ -302,11 +258,6 @@ impl Follower {
         }
         Ok(())
     }
-}
-
-/// Whether the cluster follows a source that had no authentication when its users were copied.
-fn is_open_copy(view: &FollowView) -> bool {
-    view.state.phase == Phase::Following && view.state.users.is_some_and(|identity| identity & ENABLED == 0)
 }
 
 /// Whether `own` has the source's users, passwords and roles, and accepts no token that the source has ended.

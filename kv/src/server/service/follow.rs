@@ -156,9 +156,9 @@ pub fn expect_users_of_source(api: &Api) -> Result<(), ClientError> {
 }
 
 /// Tells a member whether its source has authentication. If it has none itself, it then refuses all clients.
-pub fn set_source_has_users(api: &Api, has_users: bool) {
+pub fn set_source_needs_login(api: &Api, needs_login: bool) {
     if let Some(node) = api.service.local.node() {
-        node.reader.set_source_has_users(has_users);
+        node.reader.set_source_needs_login(needs_login);
     }
 }
 

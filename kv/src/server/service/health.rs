@@ -177,6 +177,7 @@ impl Service {
             Obstacle::ApplyStalled,
         );
         health.add_if(values.damaged > 0, Obstacle::ValuesDamaged);
+        health.add_if(node.reader.awaits_users_of_source(), Obstacle::AwaitsUsers);
         if let Some(add_obstacles) = self.follower_health.get() {
             add_obstacles(&mut health);
         }

@@ -67,6 +67,7 @@ pub(super) async fn run(
     let layout = Layout {
         has_fronts,
         lacks_front: has_fronts && random.chance(50),
+        shares_url: Random::stream(seed, "a shared URL").chance(500),
         is_local: has_fronts && random.chance(400),
     };
     context.note(&format!("the operator's step: {act}, with {layout:?}"));

@@ -50,6 +50,8 @@ pub(super) struct Layout {
     pub(super) has_fronts: bool,
     /// Whether the operator has forgotten the front for the first old member.
     pub(super) lacks_front: bool,
+    /// Whether that member advertises the front of the second one, as if all shared a load balancer.
+    pub(super) shares_url: bool,
     /// Whether each new member knows only the old one beside it.
     pub(super) is_local: bool,
 }
@@ -57,9 +59,13 @@ pub(super) struct Layout {
 impl Layout {
     /// Where the clients of a member connect.
     pub(super) fn advertised(self, host: usize) -> String {
-        match self.has_fronts && OLD.contains(&host) && !(self.lacks_front && host == 0) {
-            true => format!("{}:front", name(host + 3)),
-            false => own_address(host),
+        if !self.has_fronts || !OLD.contains(&host) {
+            return own_address(host);
+        }
+        match host {
+            0 if self.lacks_front && self.shares_url => format!("{}:front", name(NEW.start + 1)),
+            0 if self.lacks_front => own_address(host),
+            _ => format!("{}:front", name(NEW.start + host)),
         }
     }
 }
@@ -278,9 +284,8 @@ impl Sites {
         };
         etcd::internal::set_entropy(&mut source, Arc::new(entropy));
         let source = Arc::new(source);
-        let front = self
-            .layout
-            .has_fronts
+        let is_forgotten = self.layout.lacks_front && self.layout.shares_url && host == NEW.start;
+        let front = (self.layout.has_fronts && !is_forgotten)
             .then(|| Front::new(Arc::clone(&source), net.clone(), addresses[0].clone()));
         Setup { source, front, compare_tls: None, net, disk, data_dir: DATA_DIR.into(), blocking }
     }

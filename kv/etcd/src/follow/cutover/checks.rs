@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use raft::clock;
 use raft::core::NodeId;
@@ -11,6 +12,7 @@ use super::obstacle::Obstacle;
 use crate::follow::front::AtAddress;
 use crate::follow::users::Passwords;
 use crate::follow::{Follower, Message, Problem, Session};
+use crate::proto::etcdserverpb as pb;
 use crate::proto::raftkvpb::SwitchRequest;
 
 /// The other side must be able to catch up within this time before a cutover begins.
@@ -23,14 +25,16 @@ impl Follower {
         session: &Session,
         request: SwitchRequest,
     ) -> Result<Vec<(NodeId, String)>, Obstacle> {
-        let members = session.members().await?;
-        let advertised: Vec<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+        let of_source = session.members().await?;
+        let advertised: Vec<String> =
+            of_source.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
         let checks_addresses = !request.skip_address_check && !advertised.is_empty();
         if self.setup.front.is_none() && !checks_addresses {
             return Err(Obstacle::LeaderHasNoFront);
         }
         let members = self.expect_members_ready(false).await?;
         let fronts = if checks_addresses {
+            self.expect_fronts_behind_shared_urls(&of_source, &members).await?;
             self.expect_fronts(&advertised, &members).await?
         } else {
             self.expect_no_stray_front(&advertised, &members).await?;
@@ -63,7 +67,7 @@ impl Follower {
     ) -> Result<(), Obstacle> {
         self.expect_members_ready(false).await?;
         expect_no_alarm(session).await?;
-        // The way back replays only keys. A source that was restored meanwhile may have older users.
+        // The way back replays only keys. A source that was restored meanwhile may have older users. `accept_loss` accepts that difference.
         if !request.accept_loss && !session.users().await?.are_those_of(&self.view()) {
             return Err(Obstacle::SourceHasOtherUsers);
         }
@@ -79,17 +83,17 @@ impl Follower {
         Ok(members)
     }
 
-    /// Fails with the first member that refuses or stays silent.
+    /// Returns the answers. Fails with the first member that refuses or stays silent.
     pub(super) async fn ask_all(
         &self,
         members: &[NodeId],
         message: Message,
-    ) -> Result<(), (NodeId, Problem)> {
+    ) -> Result<Vec<Bytes>, (NodeId, Problem)> {
         let ask = async |member: NodeId| {
             let answer = clock::timeout(&*self.clock, 2 * PAUSE_MAX, self.ask(member, message.clone())).await;
             answer.unwrap_or_else(|_| Err("it does not answer".into())).map_err(|problem| (member, problem))
         };
-        try_join_all(members.iter().copied().map(ask)).await.map(drop)
+        try_join_all(members.iter().copied().map(ask)).await
     }
 
     /// Checks that no client reaches the source but through the front of one of these members.
@@ -107,6 +111,30 @@ impl Follower {
         urls.iter().zip(found).map(check).collect()
     }
 
+    /// A URL that several members of the source advertise, such as `localhost` or a load balancer, leads this member to only one of them.
+    /// So each of these must be behind the front of some member.
+    async fn expect_fronts_behind_shared_urls(
+        &self,
+        of_source: &[pb::Member],
+        members: &[NodeId],
+    ) -> Result<(), Obstacle> {
+        let is_shared =
+            |url: &String| of_source.iter().filter(|it| it.client_ur_ls.contains(url)).count() > 1;
+        let sharing: Vec<_> = of_source.iter().filter(|it| it.client_ur_ls.iter().any(is_shared)).collect();
+        if sharing.is_empty() || raft::mutant!("shared-url-trusted") {
+            return Ok(());
+        }
+        let answers = self.ask_all(members, Message::Prepare { renews_leases: false }).await;
+        let behind_fronts =
+            answers.map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;
+        let has_front =
+            |member: &pb::Member| behind_fronts.iter().any(|id| id[..] == member.id.to_le_bytes());
+        match sharing.into_iter().find(|member| !has_front(member)) {
+            Some(member) => Err(Obstacle::MemberWithoutFront(member.id)),
+            None => Ok(()),
+        }
+    }
+
     /// The operator may vouch for an address that this cluster cannot reach, but not for a front that would go on passing writes.
     async fn expect_no_stray_front(&self, urls: &[String], members: &[NodeId]) -> Result<(), Obstacle> {
         let checks =
@@ -121,7 +149,7 @@ impl Follower {
             return Ok(());
         };
         match self.ask_all(&[member], Message::CompareSettings).await {
-            Ok(()) => Err(Obstacle::NotCompared { member, problem: first }),
+            Ok(_) => Err(Obstacle::NotCompared { member, problem: first }),
             Err((_, problem @ Problem::Member(_))) => {
                 // It may have stopped instead.
                 self.expect_members_ready(false).await?;

@@ -10,7 +10,8 @@ use crate::follow::{Follower, Problem, Session, is_switching, leases};
 
 impl Follower {
     /// Checks that this member could take its part. It can renew the source's leases in advance, so that the pause is shorter.
-    pub(in crate::follow) async fn prepare(&self, renews_leases: bool) -> Result<(), Problem> {
+    /// Returns the id of the source's member behind its front, if it has one.
+    pub(in crate::follow) async fn prepare(&self, renews_leases: bool) -> Result<Option<u64>, Problem> {
         let session = self.own_session().await?;
         let passed = self.setup.front.as_ref().map_or(0, |front| front.passed());
         let served_max = self.api.follow().connections_max();
@@ -23,7 +24,7 @@ impl Follower {
         if renews_leases {
             self.renew(&session, self.due(self.api.follow().leases().into_keys())).await?;
         }
-        Ok(())
+        Ok(self.setup.front.as_ref().map(|_| session.member))
     }
 
     /// The member of the source behind this member's front.

@@ -55,6 +55,7 @@ const WITHOUT_USER: &str = "a client without a user, or whose certificate names 
     list of members";
 const UNTOLD_PASSWORDS: &str =
     "this etcd does not tell when a password changes, so change none while `raftkv cut` runs";
+const UNCOMPARED_PASSWORDS: &str = "this etcd does not tell when a password changes; if it was restored from a backup since the cut, it has the passwords of that time";
 const WAY_BACK_ENDS: [&str; 2] = [
     "the source gets no more writes, and `raftkv cut back` is not possible any more",
     "when you remove a front, move its URLs to --listen-client-urls, and the source's to --advertise-client-urls",
@@ -162,7 +163,8 @@ impl Follower {
     async fn go_back(&self, request: SwitchRequest) -> Result<SwitchResponse, Obstacle> {
         let session = self.session().await?;
         self.check_return(&session, request).await?;
-        let notices = self.notices_at_the_front(&session).await;
+        let mut notices = self.notices_at_the_front(&session).await;
+        notices.extend((!session.users().await?.covers_passwords).then_some(UNCOMPARED_PASSWORDS));
         if request.dry_run {
             return Ok(response(Outcome::Ready, notices));
         }

@@ -65,6 +65,11 @@ pub(super) enum Obstacle {
     )]
     AddressWithoutFront(String),
     #[error(
+        "the source's member {0:x} advertises the same address as another one, and no member of this cluster has a front before it, so \
+         clients could still write to the source; add a member with a front on its machine, or remove it from the source"
+    )]
+    MemberWithoutFront(u64),
+    #[error(
         "the front at {0} has no member in this cluster, so it would go on passing writes to the source; restart its process as a \
          member, or stop it"
     )]

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::gate::{Applied, Clearance, News};
 use super::{PAUSE, PROBE};
-use crate::follow::{Follower, Message, Problem};
+use crate::follow::{Follower, Message, Problem, has_own_keys};
 use crate::proto::raftkvpb::FrontReport;
 
 /// How long another member, or its front, may take to answer.
@@ -118,8 +118,4 @@ pub(in crate::follow) enum AtAddress {
     /// A front without a member, or one of another cluster. No cut can make it hold its clients.
     StrayFront,
     NoFront,
-}
-
-fn has_own_keys(view: &FollowView) -> bool {
-    view.state.phase == Phase::Own && view.revision > 1
 }

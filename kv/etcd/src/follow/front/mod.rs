@@ -319,6 +319,10 @@ impl Front {
         self.gate().is_unsure()
     }
 
+    pub(super) fn serves(&self) -> bool {
+        self.gate().mode() == Mode::Serving
+    }
+
     /// Whether its clients write to a source that this cluster does not follow.
     pub(super) fn bypasses_cluster(&self) -> bool {
         let gate = self.gate();
