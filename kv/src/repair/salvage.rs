@@ -50,11 +50,11 @@ pub(crate) fn from_files(
         let alike = by_length.get(&value.file.table.bytes()).into_iter().flatten();
         value.may_be_here |= listed.iter().any(Result::is_err);
         let bytes = value.file.table.place(value.slot);
-        let mut paths = [&own].into_iter().chain(alike.clone()).chain(strays.iter().copied());
+        let mut paths = [&own].into_iter().chain(alike).chain(strays.iter().copied());
         let found =
             paths.find(|path| try_place(disk, Place { path: (*path).clone(), bytes: bytes.clone() }, value));
-        if let Some(path) = found.filter(|path| alike.clone().any(|it| it == *path)) {
-            value.file.note_twin(path);
+        if let Some(path) = found {
+            value.file.note_twin(path, &value.file.table);
         }
         found.is_none()
     });
@@ -87,18 +87,10 @@ pub(crate) fn from_tables(wanted: &mut Vec<WantedValue>, disk: &SharedDisk, stor
 pub(crate) fn from_table(value: &mut WantedValue, disk: &dyn Disk, table: &Table, path: &Path) -> bool {
     let place = |slot| Place { path: path.to_owned(), bytes: table.place(slot) };
     let is_restored = table.find(value.position()).is_some_and(|slot| try_place(disk, place(slot), value));
-    if is_restored && !value.file.has_twin(path) && has_nothing_beyond(table, &value.file.table) {
-        value.file.note_twin(path);
+    if is_restored {
+        value.file.note_twin(path, table);
     }
     is_restored
-}
-
-/// Whether the file with the table `other` has no value that belongs to another file than `own`, and none for a hole in `own`.
-fn has_nothing_beyond(other: &Table, own: &Table) -> bool {
-    let other_holes = other.holes();
-    let can_fill =
-        |hole: usize| other.find(own.position(hole)).is_some_and(|slot| !other_holes.contains(&slot));
-    own.first() <= other.first() && other.last() <= own.last() && !own.holes().into_iter().any(can_fill)
 }
 
 /// Tries the files that were kept in a store directory because they could not be read.

@@ -8,7 +8,7 @@
 //!
 //! The snapshot keeps the old files until the next one, and there is none while a file is damaged. So damaged files have the first claim
 //! on free space. If they would leave too little for the next repair or snapshot, each is rewritten alone, and its damaged original is freed in
-//! the snapshot too.
+//! the snapshot too. If the disk already has an intact file with its records, that is linked instead.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -258,9 +258,27 @@ impl ValueCleanup {
         if !may_have_holes(version) && !content.table.holes().is_empty() {
             return Ok(Some(bytes as u64));
         }
-        let new = (!content.is_empty()).then(|| blocks.value_dir().write(content)).transpose();
+        // A link takes no space, so nothing needs to be freed for it. The original may even be the same file.
+        let twin = match &group[..] {
+            [file] if *frees_links && !content.is_empty() && !raft::mutant!("twin-copied") => {
+                file.twin_with(content)
+            }
+            _ => None,
+        };
+        let frees_links = *frees_links && twin.is_none();
+        let new = match &twin {
+            _ if content.is_empty() => Ok(None),
+            Some((path, twin)) => blocks.value_dir().link(path, twin).map(Some),
+            None => blocks.value_dir().write(content).map(Some),
+        };
         job_step("rewrite/file-written");
         match new.and_then(|new| replace(blocks, group, new.as_slice())) {
+            // The twin was removed just now. The next attempt writes a copy.
+            Err(error)
+                if twin.is_some() && error.source.kind() == ErrorKind::NotFound && blocks.is_unharmed() =>
+            {
+                return Ok(Some(bytes as u64));
+            }
             Err(error) if error.source.kind() == ErrorKind::StorageFull && blocks.is_unharmed() => {
                 tracing::warn!(%error, "stopped rewriting a value file; unused space is freed later");
                 return blocks.value_dir().remove_unused().map(|_| None);
@@ -268,8 +286,8 @@ impl ValueCleanup {
             replaced => replaced?,
         }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
-        for file in group.iter().filter(|file| *frees_links && !may_be_linked_as_remains(file, blocks)) {
-            blocks.value_dir().give_up(file);
+        for file in group.iter().filter(|file| frees_links && !may_be_linked_as_remains(file, blocks)) {
+            blocks.value_dir().give_up(file.number);
         }
         Ok(Some(step_bytes as u64))
     }

@@ -25,6 +25,9 @@ pub(super) enum Message {
     CheckLogin(AuthenticateRequest),
     /// The leader copies the source's users again. Release 0.3.0 refuses it.
     CopyUsers,
+    /// Asks whether a front of this cluster answers at each of these URLs, from the member's machine. The answer is the id of the source's
+    /// member behind its own front, in eight bytes, or empty without a front. Release 0.3.0 refuses it.
+    CheckUrls(Vec<String>),
 }
 
 /// The first byte of each message.
@@ -36,12 +39,14 @@ const COMPARE_SETTINGS: u8 = 5;
 const FRONT_REPORT: u8 = 6;
 const CHECK_LOGIN: u8 = 7;
 const COPY_USERS: u8 = 8;
+const CHECK_URLS: u8 = 9;
 
 impl Message {
     pub(super) fn encode(&self) -> Bytes {
         let (kind, number) = match *self {
             Self::CheckLogin(ref login) => return [vec![CHECK_LOGIN], login.encode_to_vec()].concat().into(),
             Self::Switch(request) => return [vec![SWITCH], request.encode_to_vec()].concat().into(),
+            Self::CheckUrls(ref urls) => return [&[CHECK_URLS], urls.join(",").as_bytes()].concat().into(),
             Self::Report => (REPORT, 0),
             Self::CopyUsers => (COPY_USERS, 0),
             Self::Prepare { renews_leases } => (PREPARE, renews_leases.into()),
@@ -64,6 +69,9 @@ impl Message {
             COMPARE_SETTINGS => Self::CompareSettings,
             FRONT_REPORT => Self::FrontReport,
             COPY_USERS => Self::CopyUsers,
+            CHECK_URLS => {
+                Self::CheckUrls(str::from_utf8(&bytes).ok()?.split(',').map(str::to_owned).collect())
+            }
             CHECK_LOGIN => Self::CheckLogin(AuthenticateRequest::decode(bytes).ok()?),
             _ => return None,
         })

@@ -302,9 +302,13 @@ impl Follower {
                 return Ok(Vec::from_iter(self.setup.source.accepts_password(login).await.map(u8::from)));
             }
             Message::CopyUsers => _ = self.wants_snapshot.send_replace(true),
-            Message::Prepare { renews_leases } => {
-                let behind_front = self.prepare(renews_leases).await?;
-                return Ok(behind_front.map(|id| id.to_le_bytes().to_vec()).unwrap_or_default());
+            Message::Prepare { renews_leases } => self.prepare(renews_leases).await?,
+            Message::CheckUrls(urls) => {
+                return Ok(self
+                    .check_urls(&urls)
+                    .await?
+                    .map(|id| id.to_be_bytes().to_vec())
+                    .unwrap_or_default());
             }
             Message::Drain { turn } => self.drain(turn).await?,
             Message::CompareSettings => {

@@ -22,10 +22,14 @@ impl Follower {
     pub(super) async fn keep_source_marked(&self) -> Result<(), Problem> {
         let cluster = if raft::mutant!("new-source-unmarked") { self.view().state.source } else { 0 };
         loop {
+            let behind_front = self.setup.source.session_at(0, cluster).await;
+            let session = match behind_front {
+                Ok(session) => Ok(session),
+                // The machine on which the source still runs may have lost its member.
+                Err(_) => self.session().await,
+            };
             // A source that is gone for good is no problem.
-            if let Ok(session) = self.setup.source.session_at(0, cluster).await
-                && session.cluster != self.cluster()
-            {
+            if let Some(session) = session.ok().filter(|session| session.cluster != self.cluster()) {
                 let _ = self.restore_mark(&session).await;
             }
             self.sleep(PAUSE).await;

@@ -16,27 +16,31 @@ use super::upkeep::POLL_PAUSE;
 use super::users::{ENABLED, OUTDATED};
 use super::{Follower, Problem, Session};
 
-/// What an address of the source says about authentication.
+/// What an address of the source has said last. It holds while that address is silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
-    /// It is silent, or belongs to another store.
-    None,
-    Disabled,
-    Enabled,
-    /// A refusal has no cluster id, and that address has shown none since it was last silent.
-    EnabledAtUnknownStore,
+enum Address {
+    /// It has not answered yet.
+    Unheard,
+    /// The source has no authentication there.
+    Open,
+    /// A store there needs a login. A refusal has no cluster id, so that is taken for the source.
+    Locked,
+    /// It belongs to another store, which must not close the copy: its `root` may have no password.
+    OtherStore,
 }
 
-/// Whether the source needs a login; `None` if that is not known. A member of the source that is cut off may not know yet, so one yes
-/// is enough. But a wrong address must not lock the copy, whose `root` may have no password.
-fn needs_login(answers: &[Answer]) -> Option<bool> {
-    let refusals = answers.iter().filter(|answer| **answer == Answer::EnabledAtUnknownStore).count();
-    if answers.contains(&Answer::Enabled) || 2 * refusals > answers.len() {
-        Some(true)
-    } else if answers.contains(&Answer::Disabled) {
-        Some(false)
-    } else {
-        None
+/// Takes the `answers` of one round, with `None` for silence.
+///
+/// A member of the source that is cut off may not know that authentication is enabled. So an address that was open and is now locked
+/// always counts. One that was never open counts unless the source is open at another address in the same round.
+fn update(addresses: &mut [Address], answers: &[Option<Address>]) {
+    let is_source_open = answers.contains(&Some(Address::Open));
+    for (address, answer) in addresses.iter_mut().zip(answers) {
+        *address = match (*address, *answer) {
+            (Address::OtherStore, Some(Address::Locked)) => Address::OtherStore,
+            (Address::Unheard, Some(Address::Locked)) if is_source_open => Address::OtherStore,
+            (before, answer) => answer.unwrap_or(before),
+        };
     }
 }
 
@@ -59,14 +63,15 @@ impl Follower {
 
     async fn poll_authentication(&self) -> Infallible {
         let sessions = self.setup.source.unchecked_sessions();
-        let mut is_closed = false;
+        let mut addresses = vec![Address::Unheard; sessions.len()];
         loop {
             let round_ends = self.clock.now() + POLL_PAUSE;
+            let was_closed = addresses.contains(&Address::Locked);
             let questions =
-                sessions.iter().enumerate().map(|(at, session)| self.ask_about_authentication(at, session));
-            let was_closed = is_closed;
-            // While the source is silent, its last answer holds.
-            is_closed = needs_login(&join_all(questions).await).unwrap_or(was_closed);
+                sessions.iter().zip(&addresses).map(|(session, known)| self.ask_address(session, *known));
+            let answers = join_all(questions).await;
+            update(&mut addresses, &answers);
+            let is_closed = addresses.contains(&Address::Locked);
             if is_closed && !was_closed {
                 tracing::warn!(
                     "the source has enabled authentication, so this member refuses clients without a user"
@@ -84,26 +89,16 @@ impl Follower {
         }
     }
 
-    /// `session` is with the endpoint at position `at`.
-    async fn ask_about_authentication(&self, at: usize, session: &Session) -> Answer {
-        let Ok(Ok(is_enabled)) =
-            clock::timeout(&*self.clock, ANSWER_TIMEOUT, session.has_authentication()).await
-        else {
-            // Another store may take over that address.
-            session.endpoint.note_cluster(0);
-            return Answer::None;
+    async fn ask_address(&self, session: &Session, known: Address) -> Option<Address> {
+        let asking = async {
+            if session.has_authentication().await.ok()? {
+                return Some(Address::Locked);
+            }
+            let is_source =
+                known == Address::Open || session.cluster_for_stranger().await? == self.view().state.source;
+            Some(if is_source { Address::Open } else { Address::OtherStore })
         };
-        let source = self.view().state.source;
-        if session.endpoint.last_cluster().is_none() {
-            // With a login, this notes the id.
-            let _ = self.setup.source.session_at(at, source).await;
-        }
-        match session.endpoint.last_cluster() {
-            None => Answer::EnabledAtUnknownStore,
-            Some(cluster) if cluster != source => Answer::None,
-            Some(_) if is_enabled => Answer::Enabled,
-            Some(_) => Answer::Disabled,
-        }
+        clock::timeout(&*self.clock, ANSWER_TIMEOUT, asking).await.ok()?
     }
 
     /// Enables authentication with the users that the copy has.
@@ -127,15 +122,29 @@ impl Follower {
 
 #[cfg(test)]
 mod tests {
-    use super::Answer::{Disabled, Enabled, EnabledAtUnknownStore as Unknown, None as Silent};
     use super::*;
 
+    /// Each round has a letter for each of two addresses: open, locked or silent.
+    fn is_closed_after(rounds: &str) -> bool {
+        let mut addresses = [Address::Unheard; 2];
+        let answer = |letter| match letter {
+            'o' => Some(Address::Open),
+            'l' => Some(Address::Locked),
+            _ => None,
+        };
+        for round in rounds.split(' ') {
+            update(&mut addresses, &Vec::from_iter(round.chars().map(answer)));
+        }
+        addresses.contains(&Address::Locked)
+    }
+
     #[test]
-    fn only_the_source_or_a_majority_of_its_addresses_closes_a_copy() {
-        assert_eq!(needs_login(&[Disabled, Enabled, Silent]), Some(true));
-        assert_eq!(needs_login(&[Unknown, Unknown, Silent]), Some(true));
-        assert_eq!(needs_login(&[Unknown]), Some(true));
-        assert_eq!(needs_login(&[Unknown, Disabled]), Some(false));
-        assert_eq!(needs_login(&[Unknown, Silent]), None);
+    fn a_refusal_closes_the_copy_unless_it_comes_from_another_store() {
+        for rounds in ["l-", "ll", "oo lo", "oo lo -o lo", "o- -- l- --"] {
+            assert!(is_closed_after(rounds), "{rounds}");
+        }
+        for rounds in ["--", "lo", "-o lo l-", "oo ll oo"] {
+            assert!(!is_closed_after(rounds), "{rounds}");
+        }
     }
 }

@@ -1,12 +1,13 @@
 //! Calls to the source.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response};
 use kv::command::{LeaseId, Revision};
@@ -43,8 +44,8 @@ pub struct Endpoint {
     name: Arc<str>,
     call: Arc<Call>,
     token: Arc<Mutex<Option<HeaderValue>>>,
-    /// The cluster id in its last answer; 0 if that is not known.
-    cluster: Arc<AtomicU64>,
+    /// When it has last refused the password, and how.
+    refusal: Arc<Mutex<Option<(Monotonic, Status)>>>,
 }
 
 impl Endpoint {
@@ -61,7 +62,7 @@ impl Endpoint {
                 channel.call(request).await.map_err(status)
             })
         };
-        Self { name: name.into(), call: Arc::new(call), token: Arc::default(), cluster: Arc::default() }
+        Self { name: name.into(), call: Arc::new(call), token: Arc::default(), refusal: Arc::default() }
     }
 
     /// The same member, for calls with another token or without one.
@@ -73,12 +74,8 @@ impl Endpoint {
         &self.name
     }
 
-    pub(super) fn note_cluster(&self, cluster: u64) {
-        self.cluster.store(cluster, Ordering::Relaxed);
-    }
-
-    pub(super) fn last_cluster(&self) -> Option<u64> {
-        Some(self.cluster.load(Ordering::Relaxed)).filter(|cluster| *cluster != 0)
+    fn refusal(&self) -> MutexGuard<'_, Option<(Monotonic, Status)>> {
+        self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set_token(&self, token: Option<HeaderValue>) {
@@ -111,8 +108,6 @@ pub struct Source {
     preferred: AtomicUsize,
     login: Mutex<Option<pb::AuthenticateRequest>>,
     pub(crate) read_password: Option<ReadPassword>,
-    /// When the source has last refused the password, and how.
-    refusal: Mutex<Option<(Monotonic, Status)>>,
     clock: SharedClock,
     pub(crate) entropy: Entropy,
 }
@@ -142,7 +137,6 @@ impl Source {
             preferred: AtomicUsize::new(0),
             login: Mutex::default(),
             read_password: None,
-            refusal: Mutex::default(),
             clock,
             entropy,
         }
@@ -158,13 +152,9 @@ impl Source {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusal(&self) -> MutexGuard<'_, Option<(Monotonic, Status)>> {
-        self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Repeats a recent refusal of the password. After an older one, the operator may have written a new password to its file.
-    fn prepare_login(&self) -> Result<(), Status> {
-        let mut refusal = self.refusal();
+    fn prepare_login(&self, endpoint: &Endpoint) -> Result<(), Status> {
+        let mut refusal = endpoint.refusal();
         let Some((at, status)) = refusal.as_ref() else { return Ok(()) };
         if self.clock.now().since(*at) < LOGIN_PAUSE {
             return Err(status.clone());
@@ -241,7 +231,6 @@ impl Source {
                 Problem::Unreachable { endpoint, cause: cause(&status) }
             }
         })?;
-        endpoint.note_cluster(header.cluster_id);
         if cluster != 0 && header.cluster_id != cluster {
             let endpoint = endpoint.name.to_string();
             return Err(Problem::OtherCluster { endpoint, found: header.cluster_id, expected: cluster });
@@ -264,21 +253,29 @@ impl Source {
 
     /// Whether the first member that answers accepts this password. That needs no login of raftkv's own, which may be outdated too.
     pub(super) async fn accepts_password(&self, login: pb::AuthenticateRequest) -> Option<bool> {
-        for endpoint in &self.endpoints {
+        let ask = async |endpoint: &Endpoint| {
             let mut client = AuthClient::new(endpoint.with_token(None));
-            match raft::clock::timeout(&*self.clock, CALL_TIMEOUT, client.authenticate(login.clone())).await {
-                Ok(Ok(_)) => return Some(true),
-                Ok(Err(status)) if Refusal::of(&status) == Some(Refusal::WrongPassword) => {
-                    return Some(false);
-                }
-                Ok(Err(_)) | Err(_) => {}
+            match clock::timeout(&*self.clock, CALL_TIMEOUT, client.authenticate(login.clone())).await {
+                Ok(Ok(_)) => Ok(true),
+                Ok(Err(status)) if Refusal::of(&status) == Some(Refusal::WrongPassword) => Ok(false),
+                Ok(Err(_)) | Err(_) => Err(()),
+            }
+        };
+        // An empty login costs the source nothing, and must not wait for a member that hangs.
+        if login.name.is_empty() && !self.endpoints.is_empty() {
+            let first = select_ok(self.endpoints.iter().map(|endpoint| Box::pin(ask(endpoint)))).await;
+            return first.ok().map(|(is_accepted, _)| is_accepted);
+        }
+        for endpoint in &self.endpoints {
+            if let Ok(is_accepted) = ask(endpoint).await {
+                return Some(is_accepted);
             }
         }
         None
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
-        self.prepare_login()?;
+        self.prepare_login(&session.endpoint)?;
         let Some(login) = self.login().clone() else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.
         let mut anonymous = AuthClient::new(session.endpoint.with_token(None));
@@ -289,7 +286,7 @@ impl Source {
             }
             Err(status) => {
                 if Refusal::of(&status) == Some(Refusal::WrongPassword) {
-                    *self.refusal() = Some((self.clock.now(), status.clone()));
+                    *session.endpoint.refusal() = Some((self.clock.now(), status.clone()));
                 }
                 return Err(status);
             }

@@ -133,6 +133,12 @@ impl Session {
         })
     }
 
+    /// The cluster id at this address, if it shows that without a login.
+    pub(super) async fn cluster_for_stranger(&self) -> Option<u64> {
+        let mut client = KvClient::new(self.endpoint.with_token(None));
+        Some(self.call(client.range(probe(0, true))).await.ok()?.header?.cluster_id)
+    }
+
     /// Needs no login, and writes nothing to the source's log. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
     pub(super) async fn has_authentication(&self) -> Result<bool, Problem> {
         let has_tls = self.endpoint.name().starts_with("https");
@@ -143,10 +149,7 @@ impl Session {
     pub(super) async fn read_without_token(&self) -> Result<Option<Refusal>, Problem> {
         let mut client = KvClient::new(self.endpoint.with_token(None));
         match self.call(client.range(probe(0, true))).await {
-            Ok(answer) => {
-                self.endpoint.note_cluster(answer.header.unwrap_or_default().cluster_id);
-                Ok(None)
-            }
+            Ok(_) => Ok(None),
             Err(status) => match Refusal::of(&status) {
                 Some(refusal) if refusal.concerns_login() => Ok(Some(refusal)),
                 _ => Err(status.into()),

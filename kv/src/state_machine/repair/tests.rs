@@ -188,26 +188,35 @@ fn a_file_with_a_lost_value_is_freed_too_unless_its_bytes_may_become_readable() 
 }
 
 #[test]
-fn a_missing_file_is_freed_under_the_name_that_had_its_values() {
-    for is_found_by_table in [false, true] {
-        let member = Member::new(0, None);
+fn on_a_full_disk_a_repair_links_a_twin_but_no_file_that_only_has_an_equal_value() {
+    for (has_link, is_found_by_table) in [(true, false), (true, true), (false, false)] {
+        let mut member = Member::new(0, None);
+        member.machine.apply(&[entry(4, CommandBody::of(Operation::Put(Put::new("other", VALUE))))]).unwrap();
+        member.machine.begin_checkpoint().run().unwrap();
         let (dir, files) = member.reader.value_files();
         let links = dir.store_dir().join("links");
         std::fs::create_dir(&links).unwrap();
-        std::fs::rename(files[0].path(), links.join("7")).unwrap();
+        let elsewhere = if has_link { links.join("7") } else { dir.store_dir().join("7") };
+        std::fs::rename(files[0].path(), &elsewhere).unwrap();
         member.reader.verify_file(&files[0]);
         let mut wanted = wanted_values(&member.reader.versions().0, 0, &files[0]).unwrap();
         if is_found_by_table {
             salvage::from_tables(&mut wanted, &dir.disk, dir.store_dir(), &links);
         } else {
-            salvage::from_files(&mut wanted, &*dir.disk, &files, std::slice::from_ref(&links));
+            salvage::from_files(&mut wanted, &*dir.disk, &files, &[links, dir.path.clone()]);
         }
+        assert!(wanted.is_empty());
         let bytes = files[0].table.bytes();
         drop(files);
         let cleanup = member.machine.cleanup().unwrap();
         while cleanup.step(bytes).unwrap().is_some() {}
-        assert_eq!(links.join("7").metadata().unwrap().len(), 0);
-        assert_eq!(member.reader.range(&Range::of(KeyRange::Key("k".into()))).unwrap().kvs[0].value, VALUE);
+
+        let inode = |path: &std::path::Path| dir.disk.inode(path).unwrap();
+        assert_eq!(inode(&member.reader.value_files().1[0].path()) == inode(&elsewhere), has_link);
+        member.reader.verify_values().unwrap();
+        assert_eq!(member.reader.value_stats().damaged_files, 0);
+        let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
+        assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 2]);
     }
 }
 

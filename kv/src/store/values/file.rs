@@ -5,7 +5,7 @@
 //! one in its table. Later reads only compare the record's checksum with the confirmed one, and need no row. A value with a
 //! [fingerprint](Fingerprints) is compared with that at each read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use raft::disk::{File, OpenMode};
 use raft::internal::is_caused_by_process;
 
 use super::record::{self, HOLE};
-use super::{DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
+use super::{Content, DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef};
 
@@ -45,7 +45,7 @@ pub(crate) struct ValueFile {
     /// The number of the last error, if it was [caused by this process](is_caused_by_process). Otherwise 0.
     process_errno: AtomicI32,
     /// See [`note_twin`](Self::note_twin).
-    twins: Mutex<BTreeSet<PathBuf>>,
+    twins: Mutex<BTreeMap<PathBuf, Table>>,
 }
 
 /// What the bytes in a slot are.
@@ -75,23 +75,29 @@ impl ValueFile {
         }
     }
 
-    /// Notes a *twin*: a file in which one of its values was found, and which has no values of other files. That is a snapshot's link
-    /// if this file is missing, or a file of a lost store. Whatever replaces this file replaces its twins too.
-    pub(crate) fn note_twin(&self, path: &Path) {
-        if !raft::mutant!("lost-name-keeps-link") {
-            self.twins.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
+    /// Notes a file in which one of its values was found, with the table that it is thought to have. It may be a *twin*, which has all of
+    /// them: a snapshot's link if this file is missing, or its replacement in a lost store. Nothing is checked yet.
+    pub(crate) fn note_twin(&self, path: &Path, table: &Table) {
+        let mut twins = self.twins.lock().unwrap_or_else(PoisonError::into_inner);
+        if !twins.contains_key(path)
+            && self.table.first() <= table.first()
+            && table.last() <= self.table.last()
+        {
+            twins.insert(path.to_owned(), table.clone());
         }
     }
 
-    pub(crate) fn has_twin(&self, path: &Path) -> bool {
-        self.twins.lock().unwrap_or_else(PoisonError::into_inner).contains(path)
-    }
-
-    /// Its own path, and those of its twins.
-    pub(super) fn paths_with_twins(&self) -> BTreeSet<PathBuf> {
-        let mut paths = self.twins.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        paths.insert(self.path());
-        paths
+    /// A twin that has each record of `wanted`, byte for byte, with its content. Blocks.
+    pub(crate) fn twin_with(&self, wanted: &Content) -> Option<(PathBuf, Content)> {
+        let twins = self.twins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        twins.into_iter().find_map(|(path, table)| {
+            let mut content =
+                self.dir.read_whole_at(&path, table).filter(|content| content.has_records_of(wanted))?;
+            // A snapshot that is being received may just have written it.
+            self.dir.disk.open(&path, OpenMode::Write).and_then(|file| file.sync_data()).ok()?;
+            content.fingerprints = wanted.fingerprints.clone();
+            Some((path, content))
+        })
     }
 
     pub(crate) fn path(&self) -> PathBuf {

@@ -94,8 +94,8 @@ struct Known {
     is_frozen: bool,
     /// The files up to this number may belong to a [lost](super::lost) store, and must stay.
     kept: u64,
-    /// The files whose space is freed when they are removed, although a snapshot may link them. Each has the paths to truncate.
-    given_up: BTreeMap<u64, BTreeSet<PathBuf>>,
+    /// The files whose space is freed when they are removed, although a snapshot may link them.
+    given_up: BTreeSet<u64>,
     /// The files that the store did not name at the start. They stay as long as one of the `missing` ones is in use.
     unnamed: BTreeSet<u64>,
     missing: Vec<Weak<ValueFile>>,
@@ -331,8 +331,12 @@ impl ValueDir {
 
     /// Reads a whole file, if it is intact and has this table.
     pub(crate) fn read_whole(&self, number: u64, table: Table) -> Option<Content> {
+        self.read_whole_at(&self.path_of(number), table)
+    }
+
+    fn read_whole_at(&self, path: &Path, table: Table) -> Option<Content> {
         let mut content = Content { records: vec![0; table.bytes() as usize], table, ..Content::default() };
-        let file = self.disk.open(&self.path_of(number), OpenMode::Read).ok()?;
+        let file = self.disk.open(path, OpenMode::Read).ok()?;
         let read = file.read_at(&mut content.records, 0).ok()?;
         (read == content.records.len() && content.is_intact()).then_some(content)
     }
@@ -360,9 +364,8 @@ impl ValueDir {
     }
 
     /// Has the space of a file freed when it is removed, even if a snapshot links it. A durable file must have all of its values.
-    pub(crate) fn give_up(&self, file: &ValueFile) {
-        let paths = file.paths_with_twins();
-        self.lock().given_up.insert(file.number, paths);
+    pub(crate) fn give_up(&self, number: u64) {
+        self.lock().given_up.insert(number);
     }
 
     /// Removes one file that nothing refers to. Returns whether there was one.
@@ -380,8 +383,7 @@ impl ValueDir {
         };
         let Some((number, _)) = unused else { return Ok(false) };
         let path = self.path_of(number);
-        let given_up = self.lock().given_up.remove(&number);
-        for path in given_up.unwrap_or_default() {
+        if self.lock().given_up.remove(&number) {
             raft::sometimes!("values/damaged-link-freed");
             let freed = remove::content(&*self.disk, &path, Replacement::Store);
             freed.map_err(|error| StoreError::io(format!("truncate {}", path.display()), error))?;

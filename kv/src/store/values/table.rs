@@ -161,6 +161,16 @@ impl Content {
         self.records.len() as u64 == self.table.bytes() && crc32c::crc32c(&self.records) == self.table.crc
     }
 
+    /// Whether it has each record and each hole of `other`.
+    pub(super) fn has_records_of(&self, other: &Self) -> bool {
+        (0..other.table.len()).all(|slot| {
+            let own = self.table.find(other.table.position(slot));
+            own.is_some_and(|own| {
+                self.records.get(self.table.place(own)) == other.records.get(other.table.place(slot))
+            })
+        })
+    }
+
     /// The records whose positions are in a range.
     pub(crate) fn part(&self, range: impl RangeBounds<Position>) -> Self {
         let mut part = Self::default();

@@ -1,5 +1,6 @@
 //! Looks for obstacles to a cutover, while clients still write.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -112,7 +113,7 @@ impl Follower {
     }
 
     /// A URL that several members of the source advertise, such as `localhost` or a load balancer, leads this member to only one of them.
-    /// So each of these must be behind the front of some member.
+    /// So each member tries it, and each of those must be behind the front of some member.
     async fn expect_fronts_behind_shared_urls(
         &self,
         of_source: &[pb::Member],
@@ -124,11 +125,13 @@ impl Follower {
         if sharing.is_empty() || raft::mutant!("shared-url-trusted") {
             return Ok(());
         }
-        let answers = self.ask_all(members, Message::Prepare { renews_leases: false }).await;
+        let urls = sharing.iter().flat_map(|member| &member.client_ur_ls).filter(|url| is_shared(url));
+        let urls: BTreeSet<String> = urls.cloned().collect();
+        let answers = self.ask_all(members, Message::CheckUrls(Vec::from_iter(urls))).await;
         let behind_fronts =
             answers.map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;
         let has_front =
-            |member: &pb::Member| behind_fronts.iter().any(|id| id[..] == member.id.to_le_bytes());
+            |member: &pb::Member| behind_fronts.iter().any(|id| id[..] == member.id.to_be_bytes());
         match sharing.into_iter().find(|member| !has_front(member)) {
             Some(member) => Err(Obstacle::MemberWithoutFront(member.id)),
             None => Ok(()),

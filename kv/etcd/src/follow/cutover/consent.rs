@@ -10,8 +10,7 @@ use crate::follow::{Follower, Problem, Session, is_switching, leases};
 
 impl Follower {
     /// Checks that this member could take its part. It can renew the source's leases in advance, so that the pause is shorter.
-    /// Returns the id of the source's member behind its front, if it has one.
-    pub(in crate::follow) async fn prepare(&self, renews_leases: bool) -> Result<Option<u64>, Problem> {
+    pub(in crate::follow) async fn prepare(&self, renews_leases: bool) -> Result<(), Problem> {
         let session = self.own_session().await?;
         let passed = self.setup.front.as_ref().map_or(0, |front| front.passed());
         let served_max = self.api.follow().connections_max();
@@ -24,7 +23,18 @@ impl Follower {
         if renews_leases {
             self.renew(&session, self.due(self.api.follow().leases().into_keys())).await?;
         }
-        Ok(self.setup.front.as_ref().map(|_| session.member))
+        Ok(())
+    }
+
+    /// Checks that these URLs lead to fronts from this machine too. Returns the id of the source's member behind its own front, if it has one.
+    pub(in crate::follow) async fn check_urls(&self, urls: &[String]) -> Result<Option<u64>, Problem> {
+        if self.setup.front.is_none() {
+            return Ok(None);
+        }
+        self.expect_fronts(urls, &self.api.follow().members())
+            .await
+            .map_err(|obstacle| obstacle.to_string())?;
+        Ok(Some(self.own_session().await?.member))
     }
 
     /// The member of the source behind this member's front.
