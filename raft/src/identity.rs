@@ -339,10 +339,11 @@ pub(crate) fn store_after_waiting(
     store(disk, dir, identity)
 }
 
-/// Whether `dir` has the identity of a member that has run.
+/// Whether `dir` has the identity of a member with data: it has run, or was recovered.
 pub(crate) fn has_identity_of_member(disk: &dyn Disk, dir: &Path) -> bool {
-    matches!(read(disk, dir.join(IDENTITY_FILE)), Ok(Some(found)) if found.log_created)
-        && !crate::mutant!("late-volume-overwritten")
+    let Ok(Some(found)) = read(disk, dir.join(IDENTITY_FILE)) else { return false };
+    let has_first_state = found.cluster.is_some_and(|record| record.origin.is_some());
+    (found.log_created || has_first_state) && !crate::mutant!("late-volume-overwritten")
 }
 
 fn write(disk: &dyn Disk, dir: &Path, name: &str, identity: &Identity) -> Result<(), IdentityError> {

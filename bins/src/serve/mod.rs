@@ -6,6 +6,7 @@ mod follow;
 mod host;
 mod intent;
 mod jwt;
+mod late_mount;
 pub(crate) mod member_id;
 mod observer;
 mod outcome;
@@ -354,7 +355,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let mut nets = Nets::new(&config)?;
     let following = follow::start(&args, &config, &mut nets.clients, nets.client_credentials.clone()).await?;
     let front = following.as_ref().and_then(|following| following.front.clone());
-    let outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)).await;
+    let outcome = tokio::select! {
+        biased;
+        outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)) => outcome,
+        failure = late_mount::until_replaced(&config.data_dir) => return Err(failure),
+    };
     if let Some(front) = front.filter(|_| !stop.has_come) {
         let why = outcome.as_ref().map_or_else(Failure::to_string, |_| "it was removed".to_owned());
         follow::outlive_member(&front, &why, &mut stop).await;

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) mod bad_sectors;
+mod pinned;
 pub(crate) mod real;
 pub use crate::datadir::remove;
 #[doc(hidden)]

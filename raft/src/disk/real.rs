@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use super::{DirLock, Disk, File, LOCK_FILE, OpenMode};
+use super::{DirLock, Disk, File, LOCK_FILE, OpenMode, pinned};
 
 /// Zeros are written one page at a time. Linux gives a larger write a larger folio in the page cache, and then counts each small write
 /// into that folio as a write of all of it.
@@ -131,6 +131,7 @@ fn allocate(_: &fs::File, _: Range<u64>, _: Length) -> io::Result<bool> {
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        pinned::check(path)?;
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path).map_err(quota_as_full)
     }
 
@@ -148,6 +149,9 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
+        if !matches!(mode, OpenMode::Read) {
+            pinned::check(path)?;
+        }
         let mut options = fs::OpenOptions::new();
         match mode {
             OpenMode::Read => options.read(true),
@@ -158,12 +162,14 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        pinned::check(to)?;
         fs::rename(from, to).map_err(quota_as_full)
     }
 
     /// Copies the file if the file system has no hard links, or if the names are on different ones.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         use io::ErrorKind::{CrossesDevices, PermissionDenied, Unsupported};
+        pinned::check(to)?;
         fs::hard_link(from, to).or_else(|error| match error.kind() {
             CrossesDevices | PermissionDenied | Unsupported => super::copy(self, from, to),
             _ => Err(quota_as_full(error)),
@@ -171,10 +177,8 @@ impl Disk for RealDisk {
     }
 
     fn inode(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        match fs::metadata(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => found.map(|file| Some((file.dev(), file.ino()))),
-        }
+        pinned::check(path)?;
+        pinned::inode(path)
     }
 
     fn is_symlink(&self, path: &Path) -> bool {
@@ -182,15 +186,18 @@ impl Disk for RealDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
+        pinned::check(path)?;
         fs::remove_file(path)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        pinned::check(path)?;
         fs::remove_dir(path)
     }
 
     /// Frees the file in parts. While a file system frees much space at once, every sync waits, also that of the log.
     fn remove_large_file(&self, path: &Path) -> io::Result<()> {
+        pinned::check(path)?;
         let file = fs::OpenOptions::new().write(true).open(path);
         fs::remove_file(path)?;
         // If this fails, closing the file frees the rest.
@@ -225,7 +232,7 @@ impl Disk for RealDisk {
                 _ => error,
             })?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(file)),
+            Ok(()) => Ok(Box::new((pinned::pin(path)?, file))),
             Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(
                 io::ErrorKind::WouldBlock,
                 format!("{} is in use by another process", path.display()),
