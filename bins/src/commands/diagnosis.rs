@@ -248,10 +248,9 @@ impl Facts<'_> {
                 "{state}: {count}, but not all have opened their data yet; one that waits for disk space says so in its log; try \
                  again in a moment"
             ),
-            (true, 0) if up.iter().any(|id| self.report(*id).is_none()) => format!(
-                "{state}: {count}, but not all answer this client; one may hang, or an election may be under way; try again in a moment"
+            (true, 0) => format!(
+                "{state}: {count}; an election may be under way, or a member may hang; try again in a moment"
             ),
-            (true, 0) => format!("{state}: {count}; an election may be under way, try again in a moment"),
             (true, _) => format!("{state}: {count}, {needed} needed; start {start}"),
         }
     }

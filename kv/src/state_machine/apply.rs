@@ -321,10 +321,8 @@ impl KvStateMachine {
             self.meta.chain.word(revision);
         }
         if let Some(auth) = auth {
-            let encoded = auth.encode();
-            self.meta.chain.bytes(&encoded);
-            self.shared.space().users.set(encoded.len(), true);
-            (self.auth, self.is_auth_dirty) = (auth, !raft::mutant!("users-lost"));
+            self.set_users(auth);
+            self.is_auth_dirty = !raft::mutant!("users-lost");
         }
         if let Some((member, is_on)) = alarm {
             self.meta.chain.word(member);

@@ -30,10 +30,7 @@ impl KvStateMachine {
                 leases.into_iter().for_each(|(lease, ttl_ms)| self.copy_lease(lease, ttl_ms));
             }
             Step::InTurn(_, Event::Users(auth, _)) => {
-                (self.auth, self.is_auth_dirty) = (Arc::new(self.auth.replaced_by(*auth)), true);
-                let encoded = self.auth.encode();
-                self.meta.chain.bytes(&encoded);
-                self.shared.space().users.set(encoded.len(), true);
+                self.set_users(Arc::new(self.auth.replaced_by(*auth)));
             }
             Step::InTurn(_, Event::Force) => {
                 // The other side may have given out further revisions.

@@ -236,6 +236,15 @@ impl KvStateMachine {
         self.shared.space().responses = self.sessions.count_responses();
     }
 
+    /// An entry has changed the users or roles.
+    fn set_users(&mut self, auth: Arc<Auth>) {
+        let encoded = auth.encode();
+        self.meta.chain.bytes(&encoded);
+        self.shared.space().users.set(encoded.len(), true);
+        self.auth = auth;
+        self.is_auth_dirty = true;
+    }
+
     fn count_saved_users(&self) {
         self.shared.space().users.set(self.auth.encode().len(), false);
     }

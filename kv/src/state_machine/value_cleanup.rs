@@ -78,8 +78,18 @@ struct Rewrite {
     /// The next record: its file in the group, and its slot.
     next: (usize, usize),
     content: Content,
-    /// Whether the old files are freed although the snapshot links them.
-    frees_links: bool,
+    method: Method,
+}
+
+/// Where the new file gets its space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// It is a copy. The snapshot keeps the old files.
+    Copy,
+    /// It is a copy, and the old file is freed although the snapshot links it.
+    CopyAndFree,
+    /// It is a link to a [twin](ValueFile::note_twin), and needs no space. Nothing is freed, because the old file may be that twin.
+    Link,
 }
 
 #[derive(Default)]
@@ -110,7 +120,7 @@ impl ValueCleanup {
         let (blocks, files) = (&versions.blocks, versions.blocks.files());
         if let Some(rewrite) = self.rewrite.take().or_else(|| self.choose(blocks, &files, room, version)) {
             // The new file is written at the end, and the space may have shrunk. Then the rewrite is given up, and chosen again later.
-            if rewrite.content.table.bytes() > room.spare_bytes {
+            if rewrite.method != Method::Link && rewrite.content.table.bytes() > room.spare_bytes {
                 return Ok(None);
             }
             return match self.rewrite(rewrite, blocks, step_bytes, version) {
@@ -172,8 +182,12 @@ impl ValueCleanup {
         if self.marking.is_some() {
             return None;
         }
-        let begin =
-            |group: Vec<_>| Rewrite { group, next: (0, 0), content: Content::default(), frees_links: false };
+        let begin = |group: Vec<_>| Rewrite {
+            group,
+            next: (0, 0),
+            content: Content::default(),
+            method: Method::Copy,
+        };
         let live = |file: &ValueFile| self.live_bytes(file);
         let dead: Vec<_> = files
             .iter()
@@ -199,10 +213,15 @@ impl ValueCleanup {
         // The scrub may find a further damaged file, and no snapshot is written before that is repaired too.
         let kept_bytes =
             if raft::mutant!("repairs-take-last-space") { 0 } else { row_bytes.max(files.largest_bytes()) };
-        if damaged().next().is_some() && repair_bytes + kept_bytes > room.spare_bytes {
+        let lacks_room = damaged().next().is_some() && repair_bytes + kept_bytes > room.spare_bytes;
+        let may_link = (lacks_room || room.is_low) && !raft::mutant!("twin-copied");
+        if let Some(file) = damaged().find(|file| may_link && is_ready(file) && file.may_have_twin()) {
+            return Some(Rewrite { method: Method::Link, ..begin(vec![file.clone()]) });
+        }
+        if lacks_room {
             let file = damaged().find(|file| is_ready(file) && live(file) <= room.spare_bytes)?;
-            let frees_links = !raft::mutant!("damaged-link-kept");
-            return Some(Rewrite { frees_links, ..begin(vec![file.clone()]) });
+            let method = if raft::mutant!("damaged-link-kept") { Method::Copy } else { Method::CopyAndFree };
+            return Some(Rewrite { method, ..begin(vec![file.clone()]) });
         }
         let spare_bytes = room.spare_bytes - repair_bytes;
         let intact_bytes_max = if room.is_low {
@@ -236,7 +255,7 @@ impl ValueCleanup {
         step_bytes: usize,
         version: ClusterVersion,
     ) -> Result<Option<u64>, StoreError> {
-        let Rewrite { group, next: (at, slot), content, frees_links } = &mut rewrite;
+        let Rewrite { group, next: (at, slot), content, method } = &mut rewrite;
         let (mut bytes, mut open) = (0, None);
         let mut rows = blocks.rows();
         while let Some(file) = group.get(*at) {
@@ -258,14 +277,14 @@ impl ValueCleanup {
         if !may_have_holes(version) && !content.table.holes().is_empty() {
             return Ok(Some(bytes as u64));
         }
-        // A link takes no space, so nothing needs to be freed for it. The original may even be the same file.
         let twin = match &group[..] {
-            [file] if *frees_links && !content.is_empty() && !raft::mutant!("twin-copied") => {
-                file.twin_with(content)
-            }
+            [file] if *method == Method::Link && !content.is_empty() => match file.take_twin_with(content) {
+                Some(twin) => Some(twin),
+                // It is chosen again, for a copy.
+                None => return Ok(Some(bytes as u64)),
+            },
             _ => None,
         };
-        let frees_links = *frees_links && twin.is_none();
         let new = match &twin {
             _ if content.is_empty() => Ok(None),
             Some((path, twin)) => blocks.value_dir().link(path, twin).map(Some),
@@ -286,8 +305,11 @@ impl ValueCleanup {
             replaced => replaced?,
         }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
-        for file in group.iter().filter(|file| frees_links && !may_be_linked_as_remains(file, blocks)) {
-            blocks.value_dir().give_up(file.number);
+        let frees_links = *method == Method::CopyAndFree;
+        for file in group.iter().filter(|_| frees_links) {
+            if !may_be_linked_as_remains(file, blocks) && !file.may_have_content_of_another(&blocks.files()) {
+                blocks.value_dir().give_up(file.number);
+            }
         }
         Ok(Some(step_bytes as u64))
     }

@@ -190,7 +190,7 @@ impl SledOptions {
 fn expect_threads() -> std::io::Result<()> {
     /// More than one, because other parts of the node start theirs meanwhile.
     const THREADS: usize = 4;
-    static HAS_THREADS: AtomicBool = AtomicBool::new(cfg!(madsim));
+    static HAS_THREADS: AtomicBool = AtomicBool::new(false);
     if HAS_THREADS.load(Ordering::Relaxed) {
         return Ok(());
     }

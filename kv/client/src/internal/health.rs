@@ -244,7 +244,7 @@ mod tests {
     fn clients_are_turned_away_only_from_a_member_that_would_not_answer_them() {
         use Obstacle::*;
         let all = Obstacle::NAMED.into_iter().filter_map(|(it, _)| Health::from(it).why_not_serving());
-        assert_eq!(Vec::from_iter(all), [Starting, Blocked, StateBehind, Lagging]);
+        assert_eq!(Vec::from_iter(all), [Starting, Blocked, StateBehind, AwaitsUsers, Lagging]);
     }
 
     #[test]

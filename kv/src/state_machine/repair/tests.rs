@@ -221,6 +221,23 @@ fn on_a_full_disk_a_repair_links_a_twin_but_no_file_that_only_has_an_equal_value
 }
 
 #[test]
+fn a_name_that_leads_to_the_values_of_another_file_is_not_truncated() {
+    let mut member = Member::new(0, None);
+    member.machine.apply(&[entry(4, CommandBody::of(Operation::Put(Put::new("other", VALUE))))]).unwrap();
+    member.machine.begin_checkpoint().run().unwrap();
+    let files = member.reader.value_files().1;
+    std::fs::remove_file(files[0].path()).unwrap();
+    std::fs::hard_link(files[1].path(), files[0].path()).unwrap();
+    files[0].repair(0, Repair::Done(record::encode(files[0].table.position(0), VALUE).into()));
+    let bytes = files[0].table.bytes();
+    drop(files);
+    let cleanup = member.machine.cleanup().unwrap();
+    while cleanup.step(bytes).unwrap().is_some() {}
+    member.reader.verify_values().unwrap();
+    assert_eq!(member.reader.value_stats().damaged_files, 0);
+}
+
+#[test]
 fn a_merge_of_intact_files_leaves_half_of_the_spare_space() {
     let mut member = Member::new(0, None);
     for index in 4..11 {

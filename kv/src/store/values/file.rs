@@ -17,7 +17,7 @@ use raft::disk::{File, OpenMode};
 use raft::internal::is_caused_by_process;
 
 use super::record::{self, HOLE};
-use super::{Content, DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
+use super::{Content, DamagedValue, FileList, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef};
 
@@ -87,9 +87,33 @@ impl ValueFile {
         }
     }
 
-    /// A twin that has each record of `wanted`, byte for byte, with its content. Blocks.
-    pub(crate) fn twin_with(&self, wanted: &Content) -> Option<(PathBuf, Content)> {
-        let twins = self.twins.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    /// Whether its name leads to a record of one of the other `files`, as after a copy that has mixed up names. That may be the only copy of
+    /// their values. Blocks.
+    pub(crate) fn may_have_content_of_another(&self, files: &FileList) -> bool {
+        let Ok(file) = self.dir.disk.open(&self.path(), OpenMode::Read) else { return false };
+        let Ok(length) = file.len() else { return true };
+        let has_record = |table: &Table, slot: usize| {
+            let place = table.place(slot);
+            let mut bytes = vec![0; place.len()];
+            file.read_at(&mut bytes, place.start as u64).is_ok()
+                && !bytes.is_empty()
+                && record::is_intact(table.position(slot), &bytes)
+        };
+        let is_other =
+            |table: &&Table| table.last() < self.table.first() || self.table.last() < table.first();
+        let mut others =
+            files.iter().map(|other| &other.table).filter(is_other).filter(|table| table.bytes() == length);
+        others.any(|table| has_record(table, 0) || has_record(table, table.len() - 1))
+            && !raft::mutant!("swapped-file-truncated")
+    }
+
+    pub(crate) fn may_have_twin(&self) -> bool {
+        !self.twins.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
+    /// A twin that has each record of `wanted`, byte for byte, with its content. Forgets all that were noted. Blocks.
+    pub(crate) fn take_twin_with(&self, wanted: &Content) -> Option<(PathBuf, Content)> {
+        let twins = std::mem::take(&mut *self.twins.lock().unwrap_or_else(PoisonError::into_inner));
         twins.into_iter().find_map(|(path, table)| {
             let mut content =
                 self.dir.read_whole_at(&path, table).filter(|content| content.has_records_of(wanted))?;
