@@ -7,6 +7,7 @@
 //! started passes nobody through to a source with a mark.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -93,7 +94,18 @@ impl Follower {
         // The front of a cluster that was restored after a cut serves it because it has seen the mark.
         let is_outdated = matches!(state.phase, Phase::Mirroring | Phase::TookOver)
             || (state.phase == Phase::Own && self.setup.front.as_ref().is_some_and(|front| front.serves()));
-        if !is_outdated || find_mark(session).await?.is_some() || raft::mutant!("mark-set-once") {
+        if !is_outdated || raft::mutant!("mark-set-once") {
+            return Ok(());
+        }
+        if find_mark(session).await?.is_some() {
+            self.may_have_missed_return.store(false, Ordering::Relaxed);
+            return Ok(());
+        }
+        // A member that was cut off and removed never learns of `cut back`, after which the mark is gone too.
+        let confirmed = self.api.follow().confirmed().await;
+        let is_current = confirmed.is_ok_and(|view| view.state.turn == state.turn);
+        self.may_have_missed_return.store(!is_current, Ordering::Relaxed);
+        if !is_current {
             return Ok(());
         }
         raft::sometimes!("follow/mark-restored");
@@ -151,7 +163,9 @@ impl Follower {
             // Those that have ended here are renewed until they have ended there.
             let known: Vec<_> = self.renewals().keys().copied().collect();
             let due = self.due(self.api.follow().leases().into_keys().chain(known));
-            if !due.is_empty() && !self.has_abandoned_switch() {
+            let may_have_returned = self.view().state.phase == Phase::Mirroring
+                && self.may_have_missed_return.load(Ordering::Relaxed);
+            if !due.is_empty() && !self.has_abandoned_switch() && !may_have_returned {
                 self.renew(&self.session().await?, due).await?;
             }
             self.note_success(JOB);

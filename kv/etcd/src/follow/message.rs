@@ -69,9 +69,9 @@ impl Message {
             COMPARE_SETTINGS => Self::CompareSettings,
             FRONT_REPORT => Self::FrontReport,
             COPY_USERS => Self::CopyUsers,
-            CHECK_URLS => {
-                Self::CheckUrls(str::from_utf8(&bytes).ok()?.split(',').map(str::to_owned).collect())
-            }
+            CHECK_URLS => Self::CheckUrls(
+                str::from_utf8(&bytes).ok()?.split_terminator(',').map(str::to_owned).collect(),
+            ),
             CHECK_LOGIN => Self::CheckLogin(AuthenticateRequest::decode(bytes).ok()?),
             _ => return None,
         })

@@ -39,6 +39,7 @@ mod users;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -129,6 +130,8 @@ struct Follower {
     /// The source's revision on the way back; 0 while it is not known.
     mirrored: watch::Sender<Revision>,
     renewals: Mutex<leases::Renewals>,
+    /// Set while the source has no mark, and no majority confirms that it should have one. Its leases are then left to expire.
+    may_have_missed_return: AtomicBool,
     /// Held while the source's leases are changed.
     granted: tokio::sync::Mutex<leases::Granted>,
     /// Held while a snapshot of the source is on the disk.
@@ -203,6 +206,7 @@ impl Follower {
             wants_snapshot: watch::Sender::new(false),
             mirrored: watch::Sender::new(0),
             renewals: Mutex::default(),
+            may_have_missed_return: AtomicBool::new(false),
             granted: tokio::sync::Mutex::default(),
             snapshot_file: tokio::sync::Mutex::new(()),
             copying_users: tokio::sync::Mutex::new(()),

@@ -35,8 +35,9 @@ impl Follower {
         }
         let members = self.expect_members_ready(false).await?;
         let fronts = if checks_addresses {
-            self.expect_fronts_behind_shared_urls(&of_source, &members).await?;
-            self.expect_fronts(&advertised, &members).await?
+            let fronts = self.expect_fronts(&advertised, &members).await?;
+            self.expect_fronts_behind_shared_urls(&of_source, &fronts, &members).await?;
+            fronts
         } else {
             self.expect_no_stray_front(&advertised, &members).await?;
             advertised.into_iter().map(|url| (self.own_id(), url)).collect()
@@ -112,21 +113,30 @@ impl Follower {
         urls.iter().zip(found).map(check).collect()
     }
 
-    /// A URL that several members of the source advertise, such as `localhost` or a load balancer, leads this member to only one of them.
+    /// The URLs of several members of the source can lead this member to the same front, as `localhost` or a load balancer does.
     /// So each member tries it, and each of those must be behind the front of some member.
     async fn expect_fronts_behind_shared_urls(
         &self,
         of_source: &[pb::Member],
+        fronts: &[(NodeId, String)],
         members: &[NodeId],
     ) -> Result<(), Obstacle> {
+        let leads_to =
+            |url: &String, front: NodeId| fronts.iter().any(|(at, found)| *at == front && found == url);
+        let members_at = |front| {
+            of_source.iter().filter(|it| it.client_ur_ls.iter().any(|url| leads_to(url, front))).count()
+        };
         let is_shared =
-            |url: &String| of_source.iter().filter(|it| it.client_ur_ls.contains(url)).count() > 1;
+            |url: &String| fronts.iter().any(|(front, found)| found == url && members_at(*front) > 1);
         let sharing: Vec<_> = of_source.iter().filter(|it| it.client_ur_ls.iter().any(is_shared)).collect();
         if sharing.is_empty() || raft::mutant!("shared-url-trusted") {
             return Ok(());
         }
-        let urls = sharing.iter().flat_map(|member| &member.client_ur_ls).filter(|url| is_shared(url));
-        let urls: BTreeSet<String> = urls.cloned().collect();
+        // The others may be meant for one machine only.
+        let is_of_several =
+            |url: &&String| sharing.iter().filter(|it| it.client_ur_ls.contains(url)).count() > 1;
+        let urls: BTreeSet<String> =
+            sharing.iter().flat_map(|it| &it.client_ur_ls).filter(is_of_several).cloned().collect();
         let answers = self.ask_all(members, Message::CheckUrls(Vec::from_iter(urls))).await;
         let behind_fronts =
             answers.map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;

@@ -18,8 +18,8 @@ use crate::proto::raftkvpb::{SwitchRequest, SwitchResponse};
 const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so this cluster has those of its last snapshot of etcd; \
     set each one again that has changed since it began to follow";
 
-const LONE_FRONTS: &str = "a front whose member is down does not learn of this. If the source returns, that front passes clients to it for \
-    some seconds, and their writes are lost; so stop the processes of such members first";
+const LONE_FRONTS: &str = "a front whose member is down or cut off does not learn of this. It may pass clients to the source, and \
+    their writes are then lost; so stop the processes of such members first";
 
 /// Opens a cluster that neither follows nor takes writes.
 pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
@@ -75,7 +75,11 @@ impl Follower {
                 self.set_mark(&other, request.turn + 1).await?;
             }
         }
-        Ok(reopen(&self.api, request, view).await)
+        let mut response = reopen(&self.api, request, view).await;
+        if self.setup.front.is_some() {
+            response.lines.push(LONE_FRONTS.to_owned());
+        }
+        Ok(response)
     }
 
     /// Promotes a standby whose source does not answer, for the reason `silence`.

@@ -65,7 +65,7 @@ pub(super) enum Obstacle {
     )]
     AddressWithoutFront(String),
     #[error(
-        "the source's member {0:x} advertises the same address as another one, and no member of this cluster has a front before it, so \
+        "the source's member {0:x} advertises an address that leads to the front of another one, and no member of this cluster has a front before it, so \
          clients could still write to the source; add a member with a front on its machine, or remove it from the source"
     )]
     MemberWithoutFront(u64),
