@@ -307,7 +307,9 @@ impl ValueCleanup {
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
         let frees_links = *method == Method::CopyAndFree;
         for file in group.iter().filter(|_| frees_links) {
-            if !may_be_linked_as_remains(file, blocks) && !file.may_have_content_of_another(&blocks.files()) {
+            if !may_be_linked_as_remains(file, blocks)
+                && !file.may_have_content_of_another(blocks.files().iter())
+            {
                 blocks.value_dir().give_up(file.number);
             }
         }

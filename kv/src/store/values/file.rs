@@ -17,7 +17,7 @@ use raft::disk::{File, OpenMode};
 use raft::internal::is_caused_by_process;
 
 use super::record::{self, HOLE};
-use super::{Content, DamagedValue, FileList, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
+use super::{Content, DamagedValue, Fingerprints, Outlook, Repair, Search, Table, ValueDir};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef};
 
@@ -89,8 +89,11 @@ impl ValueFile {
 
     /// Whether its name leads to a record of one of the other `files`, as after a copy that has mixed up names. That may be the only copy of
     /// their values. Blocks.
-    pub(crate) fn may_have_content_of_another(&self, files: &FileList) -> bool {
-        let Ok(file) = self.dir.disk.open(&self.path(), OpenMode::Read) else { return false };
+    pub(crate) fn may_have_content_of_another<'a>(&self, files: impl Iterator<Item = &'a Arc<Self>>) -> bool {
+        let file = match self.dir.disk.open(&self.path(), OpenMode::Read) {
+            Ok(file) => file,
+            Err(error) => return error.kind() != ErrorKind::NotFound,
+        };
         let Ok(length) = file.len() else { return true };
         let has_record = |table: &Table, slot: usize| {
             let place = table.place(slot);
@@ -102,7 +105,7 @@ impl ValueFile {
         let is_other =
             |table: &&Table| table.last() < self.table.first() || self.table.last() < table.first();
         let mut others =
-            files.iter().map(|other| &other.table).filter(is_other).filter(|table| table.bytes() == length);
+            files.map(|other| &other.table).filter(is_other).filter(|table| table.bytes() == length);
         others.any(|table| has_record(table, 0) || has_record(table, table.len() - 1))
             && !raft::mutant!("swapped-file-truncated")
     }
