@@ -230,6 +230,17 @@ fn a_backup_with_any_damage_is_not_restored() {
 }
 
 #[test]
+fn no_empty_cluster_forms_after_a_restore_that_has_only_created_its_folder() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(raft::snapshot::restore_dir(&dir.path().join("n1"))).unwrap();
+        let started = Node::start(setup(dir.path(), 1, 1), environment(&net())).await;
+        let Err(error) = started else { panic!("it formed a cluster") };
+        assert!(error.to_string().contains("a restore was interrupted"), "{error}");
+    });
+}
+
+#[test]
 fn a_member_can_only_be_restored_into_an_empty_directory() {
     run(async {
         let (net, old, new) = (net(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

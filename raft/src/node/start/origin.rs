@@ -31,9 +31,10 @@ use crate::node::options::NodeOptions;
 pub(crate) fn find(disk: &SharedDisk, data_dir: &Path, joins: bool) -> Result<Option<Origin>, StartError> {
     let dir = restore_dir(data_dir);
     let at = |source| StartError::DataDir { path: dir.clone(), source };
-    if !disk.exists(&dir).map_err(at)? || disk.list(&dir).map_err(at)?.is_empty() {
+    if !disk.exists(&dir).map_err(at)? {
         return Ok(None);
     }
+    // An empty folder counts too: a restore creates it first, and then reads the backup for a long time.
     if snapshot::files(disk, &dir)?.is_empty() && !crate::mutant!("half-restored-forms") {
         let advice = "a restore was interrupted here, or has not begun; run it, or move this folder away to begin without data";
         return if joins { Ok(None) } else { Err(at(std::io::Error::other(advice))) };
