@@ -4,6 +4,7 @@ use tokio::task::JoinHandle;
 
 use crate::clock::BoxFuture;
 pub use crate::disk::bad_sectors::is_caused_by_process;
+pub use crate::disk::pinned::DirReplaced;
 pub use crate::disk::real::quota_as_full;
 pub use crate::healing::healer::voter_target;
 pub use crate::history::{damaged_outlines, is_outline_foreign};

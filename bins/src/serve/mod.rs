@@ -27,8 +27,8 @@ use kv::wire::Contact;
 use raft::address;
 use raft::core::{self, NodeId};
 use raft::datadir;
-use raft::disk::RealDisk;
 use raft::disk::written::CountingDisk;
+use raft::disk::{Disk, RealDisk};
 use raft::net::SharedNet;
 use raft::node::{Environment, NodeOptions, SpaceOptions};
 use raft::supervisor::{Intent, Members};
@@ -295,6 +295,12 @@ fn warn_about_data_dir(dir: &Path) {
              the directory shares these files, and a member that joins again gets a plain folder",
             link.display()
         );
+    } else if let Some(folder) = raft::datadir::mounted_folder(&RealDisk, dir) {
+        tracing::warn!(
+            "{} is a mount point, but a data directory belongs on one disk: the free space of another is not measured, and a member \
+             that joins again cannot move these files aside by itself",
+            folder.display()
+        );
     }
 }
 
@@ -355,11 +361,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let mut nets = Nets::new(&config)?;
     let following = follow::start(&args, &config, &mut nets.clients, nets.client_credentials.clone()).await?;
     let front = following.as_ref().and_then(|following| following.front.clone());
-    let outcome = tokio::select! {
-        biased;
-        outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)) => outcome,
-        failure = late_mount::until_replaced(&config.data_dir) => return Err(failure),
-    };
+    let _pin = RealDisk.pin_dir(&config.data_dir);
+    let outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)).await;
     if let Some(front) = front.filter(|_| !stop.has_come) {
         let why = outcome.as_ref().map_or_else(Failure::to_string, |_| "it was removed".to_owned());
         follow::outlive_member(&front, &why, &mut stop).await;
@@ -414,7 +417,18 @@ async fn run_member(
         temporary_dir: temporary_dir.into(),
         journal: None.into(),
     };
-    let ended = kv::internal::supervise(intent, &setup, &environment, &process, Box::pin(stop.wait())).await;
+    let mut late_mount = None;
+    let until_stopped = Box::pin(async {
+        tokio::select! {
+            biased;
+            () = stop.wait() => {}
+            replaced = late_mount::until_replaced(&config.data_dir) => late_mount = Some(replaced),
+        }
+    });
+    let ended = kv::internal::supervise(intent, &setup, &environment, &process, until_stopped).await;
+    if let Some(replaced) = late_mount {
+        return Err(Failure::NotDone(replaced.to_string()));
+    }
     process.flush_journal().await;
     crate::owner::give_marker_to_owner(&config.data_dir);
     let has_front = !args.follow.front_urls().is_empty();

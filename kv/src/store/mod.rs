@@ -26,6 +26,7 @@
 use std::io;
 use std::ops::ControlFlow;
 
+mod anchored_dir;
 pub(crate) mod block;
 pub(crate) mod blocks;
 mod bounds;

@@ -43,9 +43,10 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use raft::datadir;
 use raft::disk::remove::{self, Replacement};
-use raft::disk::{Disk, RealDisk};
+use raft::disk::{Disk, OpenMode, RealDisk};
 use raft::internal::quota_as_full;
 
+use super::anchored_dir::AnchoredDir;
 use super::engine::AfterFlush;
 use super::{RowChange, Store, StoreError, Visit, power_safe};
 
@@ -133,8 +134,9 @@ impl SledOptions {
         remove_half_written_snapshots(&dir)?;
         // The last process may have been killed before its fsync. The node relies on what it finds here.
         entries(&dir)?.iter().try_for_each(|path| sync_path(path))?;
-        match open_db(&dir, self) {
-            Ok(db) => Ok(Some(self.store(db, dir))),
+        let anchor = AnchoredDir::open(&dir).map_err(|error| failure(&dir, "open", error.into()))?;
+        match open_db(anchor.path(), self) {
+            Ok(db) => Ok(Some(self.store(db, anchor, dir))),
             // sled compares the settings in `conf` with ours even if their checksum is wrong.
             Err(sled::Error::Unsupported(why)) if !are_settings(&dir.join("conf")) => {
                 tracing::error!(store = %dir.display(), why, "the settings file of the sled store is damaged");
@@ -150,31 +152,33 @@ impl SledOptions {
         }
     }
 
-    fn store(&self, db: sled::Db, dir: PathBuf) -> SledStore {
+    fn store(&self, db: sled::Db, anchor: AnchoredDir, dir: PathBuf) -> SledStore {
         // 20 such rows, more than a leaf ever holds, fit into a quarter of a segment.
         let row_bytes_max = self.segment_bytes * 6 / 512;
         let after_flush = self.after_flush.clone();
         let segment_bytes = self.segment_bytes as u64;
-        SledStore { db, dir, segment_bytes, row_bytes_max, after_flush, incomplete: Mutex::default() }
+        SledStore { db, anchor, dir, segment_bytes, row_bytes_max, after_flush, incomplete: Mutex::default() }
     }
 
     /// Creates an empty store.
     pub(crate) fn create(&self, number: u64) -> Result<SledStore, StoreError> {
         self.remove(number)?;
         let dir = self.dir(number);
-        let db = open_db(&dir, self).map_err(|error| failure(&dir, "create", error))?;
-        let incomplete = power_safe::Incomplete::new(&dir.join("db"));
+        let anchor = RealDisk.create_dir_all(&dir).and_then(|()| AnchoredDir::open(&dir));
+        let anchor = anchor.map_err(|error| failure(&dir, "create", error.into()))?;
+        let db = open_db(anchor.path(), self).map_err(|error| failure(&dir, "create", error))?;
+        let incomplete = power_safe::Incomplete::new(&anchor.path().join("db"));
         let incomplete = incomplete.map_err(|e| StoreError::io(format!("create {}", dir.display()), e))?;
-        Ok(SledStore { incomplete: Mutex::new(Some(incomplete)), ..self.store(db, dir) })
+        Ok(SledStore { incomplete: Mutex::new(Some(incomplete)), ..self.store(db, anchor, dir) })
     }
 
     /// Frees a part of a closed store that will be removed, if it is large. Returns the size of the part. While the
     /// file system frees hundreds of MiB at once, every sync of other files waits, also that of the log.
     pub(crate) fn free_part(&self, number: u64) -> io::Result<Option<u64>> {
-        let file = File::options().write(true).open(self.dir(number).join("db"))?;
-        let Some(rest) = file.metadata()?.len().checked_sub(FREED_BYTES_MAX) else { return Ok(None) };
+        let file = RealDisk.open(&self.dir(number).join("db"), OpenMode::Write)?;
+        let Some(rest) = file.len()?.checked_sub(FREED_BYTES_MAX) else { return Ok(None) };
         file.set_len(rest)?;
-        file.sync_all()?;
+        file.sync_data()?;
         Ok(Some(FREED_BYTES_MAX))
     }
 
@@ -284,6 +288,8 @@ fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
 /// An open sled store.
 pub(crate) struct SledStore {
     db: sled::Db,
+    /// The directory as sled knows it. It is dropped after `db`.
+    anchor: AnchoredDir,
     dir: PathBuf,
     segment_bytes: u64,
     row_bytes_max: usize,
@@ -307,7 +313,7 @@ impl SledStore {
         let path = self.dir.join("db");
         // One segment is for rounding up to whole segments, and one for the old pages that sled writes again.
         let bytes = bytes + 2 * self.segment_bytes;
-        match allocate_after_end(&path, bytes).map_err(quota_as_full) {
+        match allocate_after_end(&self.anchor.path().join("db"), bytes).map_err(quota_as_full) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => {
                 Err(StoreError::io(format!("reserve {bytes} bytes for {}", path.display()), full))
             }

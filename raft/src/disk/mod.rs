@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) mod bad_sectors;
-mod pinned;
+pub(crate) mod pinned;
 pub(crate) mod real;
 pub use crate::datadir::remove;
 #[doc(hidden)]
@@ -206,6 +206,12 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// `WouldBlock` if another process holds the lock.
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock>;
+
+    /// Until the result is dropped, changes below `path` fail if another directory takes its place, such as a volume that is mounted
+    /// late. It need not exist yet, and other processes are not kept out. By default, nothing is checked.
+    fn pin_dir(&self, _path: &Path) -> DirLock {
+        Box::new(())
+    }
 
     /// Free bytes on the file system of `path` that this user can use.
     ///

@@ -1,17 +1,26 @@
-//! Notices that a locked directory has been replaced, as by a volume that is mounted after the start.
+//! Notices that a data directory has been replaced, as by a volume that is mounted after the start.
 //!
-//! A lock covers the directory that it was taken on, but files are changed by their paths. Those would lead into the new directory,
-//! which may have the real data. So each change of a name first checks that its directory is still the locked one.
+//! Files are changed by their paths. Those would lead into the new directory, which may have the real data, while the process acts on
+//! what it has read in the old one. So a directory is *pinned* before it is read, and each change of a name first checks that its
+//! directory is still the pinned one.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-/// A directory that this process has locked. It counts until it is dropped.
+/// A directory that this process relies on. It counts until it is dropped.
 pub(super) struct Pinned {
     path: PathBuf,
-    inode: (u64, u64),
+    /// Unset until the directory is first seen to exist.
+    inode: OnceLock<(u64, u64)>,
+}
+
+impl Pinned {
+    fn is_replaced(&self) -> io::Result<bool> {
+        let Some(found) = inode(&self.path)? else { return Ok(false) };
+        Ok(*self.inode.get_or_init(|| found) != found)
+    }
 }
 
 fn all() -> MutexGuard<'static, Vec<Weak<Pinned>>> {
@@ -27,27 +36,30 @@ pub(super) fn inode(path: &Path) -> io::Result<Option<(u64, u64)>> {
     }
 }
 
-pub(super) fn pin(dir: &Path) -> io::Result<Option<Arc<Pinned>>> {
-    let Some(inode) = inode(dir)? else { return Ok(None) };
-    let pinned = Arc::new(Pinned { path: dir.to_owned(), inode });
+pub(super) fn pin(dir: &Path) -> Arc<Pinned> {
+    let pinned = Arc::new(Pinned { path: dir.to_owned(), inode: OnceLock::new() });
+    // The first use of the directory reports an error.
+    if let Ok(Some(found)) = inode(dir) {
+        pinned.inode.get_or_init(|| found);
+    }
     let mut all = all();
     all.retain(|other| other.strong_count() > 0);
     all.push(Arc::downgrade(&pinned));
-    Ok(Some(pinned))
+    pinned
 }
 
-/// Fails if `path` is in a locked directory whose name now leads to another one.
+/// The cause in the error for a path whose pinned directory has been replaced.
+#[derive(Debug, thiserror::Error)]
+#[error("{} has been replaced since this process began to use it, for example by a mount; start again to use the new one", .0.display())]
+pub struct DirReplaced(PathBuf);
+
+/// Fails with [`DirReplaced`] if `path` is in a pinned directory whose name now leads to another one.
 pub(super) fn check(path: &Path) -> io::Result<()> {
     let around: Vec<_> =
         all().iter().filter_map(Weak::upgrade).filter(|dir| path.starts_with(&dir.path)).collect();
     for dir in around {
-        if inode(&dir.path)?.is_some_and(|found| found != dir.inode)
-            && !crate::mutant!("mounted-volume-written")
-        {
-            return Err(io::Error::other(format!(
-                "{} has been replaced since this process locked it, for example by a mount; start again to use it",
-                dir.path.display()
-            )));
+        if dir.is_replaced()? && !crate::mutant!("mounted-volume-written") {
+            return Err(io::Error::other(DirReplaced(dir.path.clone())));
         }
     }
     Ok(())
@@ -58,17 +70,19 @@ mod tests {
     use crate::disk::{Disk, OpenMode, RealDisk};
 
     #[test]
-    fn a_directory_that_has_replaced_the_locked_one_is_not_changed() {
+    fn a_directory_that_has_replaced_the_pinned_one_is_not_changed() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
-        std::fs::create_dir(&dir).unwrap();
-        let lock = RealDisk.lock_dir(&dir).unwrap();
+        let pin = RealDisk.pin_dir(&dir);
+        RealDisk.create_dir_all(&dir).unwrap();
         std::fs::rename(&dir, parent.path().join("hidden")).unwrap();
         std::fs::create_dir(&dir).unwrap();
-        let (real, new) = (dir.join("real"), dir.join("new"));
+        let real = dir.join("real");
+        let new = dir.join("new");
         std::fs::write(&real, "data").unwrap();
 
         let results = [
+            RealDisk.lock_dir(&dir).map(drop),
             RealDisk.open(&new, OpenMode::CreateNew).map(drop),
             RealDisk.open(&real, OpenMode::Write).map(drop),
             RealDisk.create_dir_all(&new),
@@ -81,7 +95,7 @@ mod tests {
         for result in results {
             assert!(result.unwrap_err().to_string().contains("has been replaced"));
         }
-        drop(lock);
+        drop(pin);
         RealDisk.remove_file(&real).unwrap();
     }
 }

@@ -1,6 +1,7 @@
 //! The operating system's files.
 //!
 //! Each call is the system call of that name, without buffering or retries. Callers decide what to do about errors.
+//! A call that changes a name first checks that no volume was mounted over its directory (`pinned`).
 //!
 //! On macOS, `fsync` leaves data in the drive's cache. So all syncs go through the standard library, which uses
 //! `F_FULLFSYNC` there.
@@ -132,7 +133,9 @@ fn allocate(_: &fs::File, _: Range<u64>, _: Length) -> io::Result<bool> {
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         pinned::check(path)?;
-        fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path).map_err(quota_as_full)
+        fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(path).map_err(quota_as_full)?;
+        // A directory that was pinned before it existed is known from now on.
+        pinned::check(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -219,6 +222,8 @@ impl Disk for RealDisk {
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
+        let pin = pinned::pin(path);
+        pinned::check(path)?;
         let file = fs::OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -232,13 +237,17 @@ impl Disk for RealDisk {
                 _ => error,
             })?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new((pinned::pin(path)?, file))),
+            Ok(()) => Ok(Box::new((pin, file))),
             Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(
                 io::ErrorKind::WouldBlock,
                 format!("{} is in use by another process", path.display()),
             )),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
+    }
+
+    fn pin_dir(&self, path: &Path) -> DirLock {
+        Box::new(pinned::pin(path))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {

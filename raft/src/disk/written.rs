@@ -131,6 +131,10 @@ impl Disk for CountingDisk {
         self.disk.lock_dir(path)
     }
 
+    fn pin_dir(&self, path: &Path) -> DirLock {
+        self.disk.pin_dir(path)
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.disk.free_bytes(path)
     }

@@ -27,21 +27,23 @@ pub(super) fn finish(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
 }
 
 fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
-    let (begun, _lock) = (dir.join(QUARANTINE_BEGUN), disk.lock_dir(dir)?);
+    let _lock = disk.lock_dir(dir)?;
+    let begun = dir.join(QUARANTINE_BEGUN);
     disk.sync_dir(dir)?;
     // A start without self-healing may have made a new member here, after all files were moved.
     let incarnation =
         |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
     let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
-    for name in datadir::QUARANTINED.into_iter().filter(|_| !is_new || crate::mutant!("new-member-set-aside"))
-    {
+    let names: &[&str] =
+        if is_new && !crate::mutant!("new-member-set-aside") { &[] } else { &datadir::QUARANTINED };
+    for &name in names {
         if name == datadir::RESTORE && crate::mutant!("backup-left-behind") {
             continue;
         }
         let from = dir.join(name);
         if disk.exists(&from)? {
             // A crash between the two syncs below can keep both names. Removing one of them would empty the folder behind both.
-            disk.rename(&from, &unused(disk, &begun, name)?)?;
+            move_unless_mounted(disk, &from, &unused(disk, &begun, name)?)?;
         }
     }
     disk.sync_dir(&begun)?;
@@ -54,6 +56,24 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let folder = unused(disk, dir, &name)?;
     disk.rename(&begun, &folder)?;
     disk.sync_dir(dir).map(|()| folder)
+}
+
+/// A mount point cannot be renamed. It may stay once the operator has emptied it.
+fn move_unless_mounted(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    match disk.rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            if datadir::is_empty(disk, from)? {
+                return Ok(());
+            }
+            Err(io::Error::other(format!(
+                "this member was removed, but its old files in {} cannot be moved aside, because that is a mount point; create {}, move \
+                 them there, and start again",
+                from.display(),
+                to.display()
+            )))
+        }
+        moved => moved,
+    }
 }
 
 /// A path in `dir` that does not exist: this name, or it with a number.

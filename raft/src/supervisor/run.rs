@@ -25,6 +25,8 @@ pub async fn run<P: Program>(
     stop: impl Future<Output = ()>,
 ) -> Result<Arc<StopReason>, Failure<P::Error>> {
     let mut stop = pin!(stop);
+    // A verdict on the files that are read here must never reach a volume that is mounted over them later.
+    let _pin = environment.disk.pin_dir(&options.data_dir);
     let supervisor = tokio::select! {
         biased;
         () = &mut stop => return Ok(stopped_early()),

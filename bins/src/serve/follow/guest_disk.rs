@@ -68,4 +68,8 @@ impl Disk for GuestDisk {
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
         RealDisk.lock_dir(path)
     }
+
+    fn pin_dir(&self, path: &Path) -> DirLock {
+        RealDisk.pin_dir(path)
+    }
 }
