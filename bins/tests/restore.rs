@@ -130,7 +130,6 @@ fn a_schedule_that_cannot_work_is_refused() {
         (&["--backup-dir", &data, "--backup-interval", "0s"], "at least 1s"),
         (&["--backup-dir", &data], "it is the data directory"),
         (&["--backup-dir", &format!("{data}/new/../store/backups")], "empties `store`"),
-        (&["--backup-dir", &format!("{data}/snapshots")], "empties `snapshots`"),
         (&["--backup-dir", &config], "cannot save backups into"),
     ] {
         let refused = raftkv(&[&["serve", "--stop-with-stdin", "--config", &config], flags].concat(), "");

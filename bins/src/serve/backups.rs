@@ -108,7 +108,7 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
         let advice = "choose a directory on another disk";
         match below.iter().next().map(|folder| folder.to_str().unwrap_or_default()) {
             None => return Err(unusable(&format!("it is the data directory; {advice}"))),
-            Some(folder) if datadir::USED_BY_RECOVERY.contains(&folder) || folder == datadir::SNAPSHOTS => {
+            Some(folder) if datadir::USED_BY_RECOVERY.contains(&folder) => {
                 let why =
                     format!("a recovery or a removal empties `{folder}` in the data directory; {advice}");
                 if !is_member {
@@ -116,6 +116,10 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
                 }
                 tracing::warn!("the backups in {} are in danger: {why}", dir.display());
             }
+            Some(datadir::SNAPSHOTS) => tracing::warn!(
+                "the backups in {} are among the member's own files, and go with them when it is replaced; {advice}",
+                dir.display()
+            ),
             Some(_) => {}
         }
         // The first start and a restore need a data directory without other files. The first backup creates the folder.
