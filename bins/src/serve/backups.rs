@@ -117,7 +117,7 @@ fn check_dir(dir: &Path, data_dir: &Path, is_member: bool) -> Result<(), Failure
                 tracing::warn!("the backups in {} are in danger: {why}", dir.display());
             }
             Some(datadir::SNAPSHOTS) => tracing::warn!(
-                "the backups in {} are among the member's own files, and go with them when it is replaced; {advice}",
+                "the backups in {} are among the member's own files, and move with them into removed-ID when it is replaced; {advice}",
                 dir.display()
             ),
             Some(_) => {}

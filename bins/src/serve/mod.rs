@@ -295,10 +295,10 @@ fn warn_about_data_dir(dir: &Path) {
              the directory shares these files, and a member that joins again gets a plain folder",
             link.display()
         );
-    } else if let Some(folder) = raft::datadir::mounted_folder(&RealDisk, dir) {
+    } else if let Some(folder) = raft::datadir::folder_on_other_disk(&RealDisk, dir) {
         tracing::warn!(
-            "{} is a mount point, but a data directory belongs on one disk: the free space of another is not measured, and a member \
-             that joins again cannot move these files aside by itself",
+            "{} is on another file system, but a data directory belongs on one: the free space of another is not measured, and \
+             these files can block a recovery, or a member that joins again",
             folder.display()
         );
     }
@@ -358,10 +358,11 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
         }
     };
     let config = configure(&args, log_format, member, defaults)?;
+    // The supervisor pins the directory too. This also covers what is read before it runs, and the journal that is written after it.
+    let _pin = RealDisk.pin_dir(&config.data_dir);
     let mut nets = Nets::new(&config)?;
     let following = follow::start(&args, &config, &mut nets.clients, nets.client_credentials.clone()).await?;
     let front = following.as_ref().and_then(|following| following.front.clone());
-    let _pin = RealDisk.pin_dir(&config.data_dir);
     let outcome = Box::pin(run_member(&args, &config, member, nets, following, &mut stop)).await;
     if let Some(front) = front.filter(|_| !stop.has_come) {
         let why = outcome.as_ref().map_or_else(Failure::to_string, |_| "it was removed".to_owned());

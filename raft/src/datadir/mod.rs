@@ -28,23 +28,20 @@ pub(crate) use recovery_marker::RecoveryMarker;
 pub use recovery_marker::RecoveryRequest;
 use remove::Replacement;
 
-/// The folders that an operator may be tempted to put on another disk.
-fn large_folders(dir: &Path) -> [PathBuf; 4] {
-    [dir.join(LOGS), dir.join(SNAPSHOTS), dir.join(STORE), dir.join(STORE).join(VALUES)]
-}
-
 /// A folder with data that is a symbolic link, if `dir` has one.
 #[must_use]
 pub fn linked_folder(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
-    large_folders(dir).into_iter().find(|folder| disk.is_symlink(folder))
+    DATA_FOLDERS.into_iter().map(|name| dir.join(name)).find(|path| disk.is_symlink(path))
 }
 
 /// A folder with data that is on another file system than `dir`, if it has one.
 #[must_use]
-pub fn mounted_folder(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
+pub fn folder_on_other_disk(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
     let device = |path: &Path| disk.inode(path).ok().flatten().map(|(device, _)| device);
     let own = device(dir)?;
-    large_folders(dir).into_iter().find(|folder| device(folder).is_some_and(|its| its != own))
+    let mut folders =
+        DATA_FOLDERS.map(|name| dir.join(name)).into_iter().chain([dir.join(STORE).join(VALUES)]);
+    folders.find(|folder| device(folder).is_some_and(|its| its != own))
 }
 
 /// Whether a folder has nothing but what a file system puts at its mount point.

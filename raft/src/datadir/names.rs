@@ -3,9 +3,10 @@
 /// What is lost without a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// It may have the last copy of an acknowledged write.
+    /// It may have the last copy of an acknowledged write. Never delete it, unless its line says when.
     Data,
-    /// It has no writes, but says whose they are, whether they are complete, or what the member must not do.
+    /// It has no writes, but says whose they are, whether they are complete, or what the member must not do. Never delete it, unless
+    /// its line or a message says when.
     Record,
     /// Only time, a reserve or an explanation is lost. It may be deleted while the member is stopped.
     Hint,
@@ -150,7 +151,7 @@ names! {
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "supervisor", Temporary;
     /// An empty file. This member has begun alone with a backup. With self-healing, and unless it was forced, it takes no writes until a second one votes.
     RESTORED_ALONE = "RESTORED", "{}", "supervisor", Record;
-    /// The quarantined files of a removed member. They may be deleted once its successor votes, or lacks the disk space to catch up, if no data is missing: release 0.2.0 moved them here without comparing the logs. A later quarantine in the same cluster replaces them, if their permissions allow that. If the name is taken, it gets a suffix such as `.2`.
+    /// The quarantined files of a removed member. They may be deleted once its successor votes, or lacks the disk space to catch up, if no data is missing: release 0.2.0 moved them here without comparing the logs. A later quarantine in the same cluster replaces them, unless backups are among their snapshots. If the name is taken, it gets a suffix such as `.2`.
     QUARANTINE_PREFIX = "removed-", "{}ID/", "supervisor", Data;
     /// Quarantined files, until all of them are moved.
     QUARANTINE_BEGUN = "removed.new", "{}/", "supervisor", Data;

@@ -12,11 +12,11 @@ use crate::disk::{Disk, OpenMode};
 /// If the request has named a cluster, a line with its id follows.
 const SEEN_LINE: &str = "The last start was asked to recover, so the next one ignores that.\n";
 /// There is one for each refusal.
-const REFUSED_LINE: &str = "A forced start was refused.\n";
+const RECOVERY_REFUSED_LINE: &str = "A forced start was refused.\n";
 /// The same for a member with a restored backup. 0.3.0 takes these lines for [`SEEN_LINE`], as it does any text that it does not know.
-const NOT_ALONE_LINE: &str = "A forced start with a backup did not begin alone.\n";
+const FORCED_RESTORE_REFUSED_LINE: &str = "A forced start with a backup did not begin alone.\n";
 /// The same for one that was not forced.
-const RESTORE_REFUSED_LINE: &str = "A start with a backup has found another cluster.\n";
+const UNFORCED_RESTORE_REFUSED_LINE: &str = "A start with a backup has found another cluster.\n";
 
 /// How much of the file is read.
 const BYTES_MAX: u64 = 1 << 10;
@@ -36,11 +36,11 @@ pub(crate) enum RecoveryMarker {
     /// The member has started with it, whether it has recovered or not.
     Seen(RecoveryRequest),
     /// So many forced starts in a row were refused, and have ended.
-    Refused { times: usize },
+    RecoveryRefused { times: usize },
     /// So many forced starts with a restored backup were refused. Such a start may go on as usual, so the member may have got a log since.
-    NotAlone { times: usize },
+    ForcedRestoreRefused { times: usize },
     /// So many unforced starts with a restored backup were refused. That does not count against a later request.
-    RestoreRefused { times: usize },
+    UnforcedRestoreRefused { times: usize },
 }
 
 impl RecoveryMarker {
@@ -71,22 +71,22 @@ impl RecoveryMarker {
         match self {
             Self::Seen(RecoveryRequest::Forced) => SEEN_LINE.to_owned(),
             Self::Seen(RecoveryRequest::Of(cluster)) => format!("{SEEN_LINE}{cluster:032x}\n"),
-            Self::Refused { times } => REFUSED_LINE.repeat(times),
-            Self::NotAlone { times } => NOT_ALONE_LINE.repeat(times),
-            Self::RestoreRefused { times } => RESTORE_REFUSED_LINE.repeat(times),
+            Self::RecoveryRefused { times } => RECOVERY_REFUSED_LINE.repeat(times),
+            Self::ForcedRestoreRefused { times } => FORCED_RESTORE_REFUSED_LINE.repeat(times),
+            Self::UnforcedRestoreRefused { times } => UNFORCED_RESTORE_REFUSED_LINE.repeat(times),
         }
     }
 
     /// A damaged file counts as a forced start, which is then not repeated.
     fn decode(text: &str) -> Self {
-        if let times @ 1.. = text.matches(REFUSED_LINE).count() {
-            return Self::Refused { times };
+        if let times @ 1.. = text.matches(RECOVERY_REFUSED_LINE).count() {
+            return Self::RecoveryRefused { times };
         }
-        if let times @ 1.. = text.matches(NOT_ALONE_LINE).count() {
-            return Self::NotAlone { times };
+        if let times @ 1.. = text.matches(FORCED_RESTORE_REFUSED_LINE).count() {
+            return Self::ForcedRestoreRefused { times };
         }
-        if let times @ 1.. = text.matches(RESTORE_REFUSED_LINE).count() {
-            return Self::RestoreRefused { times };
+        if let times @ 1.. = text.matches(UNFORCED_RESTORE_REFUSED_LINE).count() {
+            return Self::UnforcedRestoreRefused { times };
         }
         let cluster =
             text.strip_prefix(SEEN_LINE).and_then(|line| u128::from_str_radix(line.trim_end(), 16).ok());
@@ -107,7 +107,7 @@ mod tests {
                 RecoveryMarker::Seen(RecoveryRequest::Of(0xab)),
                 format!("{seen}000000000000000000000000000000ab\n"),
             ),
-            (RecoveryMarker::Refused { times: 2 }, "A forced start was refused.\n".repeat(2)),
+            (RecoveryMarker::RecoveryRefused { times: 2 }, "A forced start was refused.\n".repeat(2)),
         ] {
             assert_eq!(RecoveryMarker::decode(&text), marker);
             assert_eq!(marker.encode(), text);

@@ -209,7 +209,7 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Until the result is dropped, changes below `path` fail if another directory takes its place, such as a volume that is mounted
     /// late. It need not exist yet, and other processes are not kept out. By default, nothing is checked.
-    fn pin_dir(&self, _path: &Path) -> DirLock {
+    fn pin_dir(&self, _path: &Path) -> Box<dyn Any + Send + Sync> {
         Box::new(())
     }
 

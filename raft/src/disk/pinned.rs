@@ -14,10 +14,29 @@ pub(super) struct Pinned {
     path: PathBuf,
     /// Unset until the directory is first seen to exist.
     inode: OnceLock<(u64, u64)>,
+    /// Its parent, if it did not exist. A volume that is mounted further up can bring the directory along.
+    ancestor: Option<Box<Self>>,
 }
 
 impl Pinned {
+    fn new(dir: &Path) -> Self {
+        match inode(dir) {
+            Ok(Some(found)) => Self { path: dir.to_owned(), inode: found.into(), ancestor: None },
+            // The first use of the directory reports an error.
+            Ok(None) | Err(_) => Self {
+                path: dir.to_owned(),
+                inode: OnceLock::new(),
+                ancestor: dir.parent().map(|parent| Box::new(Self::new(parent))),
+            },
+        }
+    }
+
     fn is_replaced(&self) -> io::Result<bool> {
+        if let Some(ancestor) = &self.ancestor
+            && ancestor.is_replaced()?
+        {
+            return Ok(true);
+        }
         let Some(found) = inode(&self.path)? else { return Ok(false) };
         Ok(*self.inode.get_or_init(|| found) != found)
     }
@@ -37,11 +56,7 @@ pub(super) fn inode(path: &Path) -> io::Result<Option<(u64, u64)>> {
 }
 
 pub(super) fn pin(dir: &Path) -> Arc<Pinned> {
-    let pinned = Arc::new(Pinned { path: dir.to_owned(), inode: OnceLock::new() });
-    // The first use of the directory reports an error.
-    if let Ok(Some(found)) = inode(dir) {
-        pinned.inode.get_or_init(|| found);
-    }
+    let pinned = Arc::new(Pinned::new(dir));
     let mut all = all();
     all.retain(|other| other.strong_count() > 0);
     all.push(Arc::downgrade(&pinned));
@@ -68,6 +83,18 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use crate::disk::{Disk, OpenMode, RealDisk};
+
+    #[test]
+    fn a_directory_that_comes_with_a_new_parent_is_not_the_pinned_one() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("volume");
+        let dir = volume.join("data");
+        std::fs::create_dir(&volume).unwrap();
+        let _pin = RealDisk.pin_dir(&dir);
+        std::fs::rename(&volume, root.path().join("hidden")).unwrap();
+        std::fs::create_dir_all(&dir).unwrap();
+        assert!(RealDisk.lock_dir(&dir).is_err_and(|error| error.to_string().contains("has been replaced")));
+    }
 
     #[test]
     fn a_directory_that_has_replaced_the_pinned_one_is_not_changed() {

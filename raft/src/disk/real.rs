@@ -246,7 +246,7 @@ impl Disk for RealDisk {
         }
     }
 
-    fn pin_dir(&self, path: &Path) -> DirLock {
+    fn pin_dir(&self, path: &Path) -> Box<dyn std::any::Any + Send + Sync> {
         Box::new(pinned::pin(path))
     }
 

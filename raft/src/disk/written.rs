@@ -131,7 +131,7 @@ impl Disk for CountingDisk {
         self.disk.lock_dir(path)
     }
 
-    fn pin_dir(&self, path: &Path) -> DirLock {
+    fn pin_dir(&self, path: &Path) -> Box<dyn std::any::Any + Send + Sync> {
         self.disk.pin_dir(path)
     }
 

@@ -203,7 +203,7 @@ impl Supervisor {
         }))
     }
 
-    /// An interrupted restore has left only temporary files, and does not count.
+    /// An interrupted restore has left only temporary files. That is no backup, and the node refuses to bootstrap beside them.
     async fn has_backup(&self) -> Result<bool, StartError> {
         let disk = Arc::clone(self.dir.shared_disk());
         let has_backup = self.on_disk(move |_, dir| {

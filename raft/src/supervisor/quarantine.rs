@@ -12,6 +12,7 @@ use crate::datadir::{self, QUARANTINE_BEGUN, QUARANTINE_PREFIX, is_quarantine};
 use crate::disk::Disk;
 use crate::identity;
 use crate::node::StartError;
+use crate::snapshot::backup::is_operators_file;
 
 /// Sets the files aside, and returns their folder.
 pub(super) fn begin(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, StartError> {
@@ -30,21 +31,8 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let _lock = disk.lock_dir(dir)?;
     let begun = dir.join(QUARANTINE_BEGUN);
     disk.sync_dir(dir)?;
-    // A start without self-healing may have made a new member here, after all files were moved.
-    let incarnation =
-        |dir| identity::load(disk, dir).map(|it| it.map(|it| it.incarnation)).map_err(io::Error::other);
-    let is_new = incarnation(dir)?.zip(incarnation(&begun)?).is_some_and(|(here, moved)| here != moved);
-    let names: &[&str] =
-        if is_new && !crate::mutant!("new-member-set-aside") { &[] } else { &datadir::QUARANTINED };
-    for &name in names {
-        if name == datadir::RESTORE && crate::mutant!("backup-left-behind") {
-            continue;
-        }
-        let from = dir.join(name);
-        if disk.exists(&from)? {
-            // A crash between the two syncs below can keep both names. Removing one of them would empty the folder behind both.
-            move_unless_mounted(disk, &from, &unused(disk, &begun, name)?)?;
-        }
+    if !has_newer_member(disk, dir, &begun)? || crate::mutant!("new-member-set-aside") {
+        move_all(disk, dir, &begun)?;
     }
     disk.sync_dir(&begun)?;
     disk.sync_dir(dir)?;
@@ -58,6 +46,29 @@ fn move_files(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     disk.sync_dir(dir).map(|()| folder)
 }
 
+/// A start without self-healing may have made a new member in `dir`, after all files were moved.
+fn has_newer_member(disk: &dyn Disk, dir: &Path, begun: &Path) -> io::Result<bool> {
+    let here = identity::load(disk, dir).map_err(io::Error::other)?;
+    let moved = identity::load(disk, begun).map_err(io::Error::other)?;
+    let (Some(here), Some(moved)) = (here, moved) else { return Ok(false) };
+    Ok(here.incarnation != moved.incarnation)
+}
+
+fn move_all(disk: &dyn Disk, dir: &Path, begun: &Path) -> io::Result<()> {
+    for name in datadir::QUARANTINED {
+        if name == datadir::RESTORE && crate::mutant!("backup-left-behind") {
+            continue;
+        }
+        let from = dir.join(name);
+        if disk.exists(&from)? {
+            // A crash between the syncs of the two folders can keep both names. Removing one of them would empty the folder behind both.
+            let target = unused(disk, begun, name)?;
+            move_unless_mounted(disk, &from, &target)?;
+        }
+    }
+    Ok(())
+}
+
 /// A mount point cannot be renamed. It may stay once the operator has emptied it.
 fn move_unless_mounted(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
     match disk.rename(from, to) {
@@ -66,10 +77,10 @@ fn move_unless_mounted(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()
                 return Ok(());
             }
             Err(io::Error::other(format!(
-                "this member was removed, but its old files in {} cannot be moved aside, because that is a mount point; create {}, move \
-                 them there, and start again",
+                "this member was removed, but its old files in {} cannot be moved aside, because that is a mount point; move all of them \
+                 into a folder of that name in {}, and start again",
                 from.display(),
-                to.display()
+                to.parent().unwrap_or(to).display()
             )))
         }
         moved => moved,
@@ -113,8 +124,21 @@ fn remove_earlier(disk: &dyn Disk, dir: &Path, cluster: u128) -> io::Result<()> 
     Ok(())
 }
 
+/// Whether an operator keeps files among the snapshots in this folder, as with `--backup-dir`. Nothing has replaced those.
+fn has_backups(disk: &dyn Disk, folder: &Path) -> bool {
+    let names = disk.list(&folder.join(datadir::SNAPSHOTS)).unwrap_or_default();
+    names.iter().any(|name| is_operators_file(name))
+}
+
 /// The identity goes last, so that this continues after a crash.
 fn remove_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
+    if has_backups(disk, folder) {
+        tracing::warn!(
+            "{} is kept, because it has backups among its snapshots; delete it if you do not need them",
+            folder.display()
+        );
+        return Ok(());
+    }
     for name in datadir::QUARANTINED {
         remove::tree(disk, &folder.join(name), Replacement::Cluster)?;
         disk.sync_dir(folder)?;
@@ -152,9 +176,13 @@ mod tests {
         for moved in 0..=datadir::QUARANTINED.len() {
             let temporary = tempfile::tempdir().unwrap();
             let dir = temporary.path();
-            for (folder, cluster, member) in
-                [("", 1, 7), ("removed-3", 1, 3), ("removed-7", 2, 7), ("removed-99", 1, 2)]
-            {
+            for (folder, cluster, member) in [
+                ("", 1, 7),
+                ("removed-3", 1, 3),
+                ("removed-4", 1, 4),
+                ("removed-7", 2, 7),
+                ("removed-99", 1, 2),
+            ] {
                 let empty = identity::open(&RealDisk, &dir.join(folder), NodeId(member), 1).unwrap();
                 let cluster = Some(ClusterRecord { cluster, members: [].into(), origin: None });
                 identity::store(&RealDisk, &dir.join(folder), &Identity { cluster, ..empty }).unwrap();
@@ -162,6 +190,8 @@ mod tests {
             for folder in [
                 QUARANTINE_BEGUN,
                 "removed-3/logs",
+                "removed-3/snapshots/links",
+                "removed-4/snapshots/backups",
                 "removed-by-hand",
                 "logs/a",
                 "snapshots/a",
@@ -180,7 +210,7 @@ mod tests {
             finish(&RealDisk, dir).unwrap();
             assert_eq!(
                 RealDisk.list(dir).unwrap(),
-                ["LOCK", "removed-7", "removed-7.2", "removed-99", "removed-by-hand"]
+                ["LOCK", "removed-4", "removed-7", "removed-7.2", "removed-99", "removed-by-hand"]
             );
             assert_eq!(
                 RealDisk.list(&dir.join("removed-7.2")).unwrap(),

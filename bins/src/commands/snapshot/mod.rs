@@ -280,12 +280,11 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     let mut found = None;
     for dir in &dirs {
         let _for_owner = ForOwner::new(dir);
-        if members.is_some() {
-            disk.create_dir_all(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?;
-        }
+        // The backup is read for a long time before anything is written. This folder keeps a start from forming an empty cluster.
+        disk.create_dir_all(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?;
         let lock = exclude_other_restores(dir)?;
         backup::check_data_dir(&disk, dir).map_err(definite)?;
-        // Without the folder there were no named members, and any that appear are another command's.
+        // Without the lock, the named members may be another command's.
         let remove_unfinished =
             || if lock.is_some() { RestoredMembers::remove_unfinished(dir) } else { Ok(()) };
         remove_unfinished().map_err(at(dir))?;

@@ -69,7 +69,7 @@ impl Disk for GuestDisk {
         RealDisk.lock_dir(path)
     }
 
-    fn pin_dir(&self, path: &Path) -> DirLock {
+    fn pin_dir(&self, path: &Path) -> Box<dyn std::any::Any + Send + Sync> {
         RealDisk.pin_dir(path)
     }
 }

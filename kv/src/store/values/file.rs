@@ -116,7 +116,8 @@ impl ValueFile {
         !self.twins.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// A twin that has each record of `wanted`, byte for byte, with its content. Forgets all that were noted. Blocks.
+    /// A twin that has each record of `wanted`, byte for byte, with its content. Forgets all that were noted. A damaged
+    /// one may give this file [its name back](Self::regain_name). Blocks.
     pub(crate) fn take_twin_with(&self, wanted: &Content) -> Option<(PathBuf, Content)> {
         let twins = std::mem::take(&mut *self.twins.lock().unwrap_or_else(PoisonError::into_inner));
         twins.into_iter().find_map(|(path, table)| {
@@ -139,10 +140,14 @@ impl ValueFile {
     /// file is freed through its own name.
     fn regain_name(&self, link: &Path) -> io::Result<()> {
         let disk = &self.dir.disk;
-        if link.starts_with(&self.dir.path)
-            || disk.exists(&self.path())?
-            || raft::mutant!("nameless-link-kept")
-        {
+        // That may be the file of a lost store, which must stay.
+        let is_in_store = link.starts_with(&self.dir.path);
+        if is_in_store || disk.exists(&self.path())? || raft::mutant!("nameless-link-kept") {
+            return Ok(());
+        }
+        let device = |path: &Path| disk.inode(path).map(|found| found.map(|(device, _)| device));
+        // Between two file systems, a link becomes a copy.
+        if device(link)? != device(&self.dir.path)? {
             return Ok(());
         }
         let file = disk.open(link, OpenMode::Read)?;

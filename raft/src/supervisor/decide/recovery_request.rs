@@ -64,10 +64,10 @@ pub(crate) fn judge_request(
 fn uses_up(marker: RecoveryMarker, request: RecoveryRequest) -> bool {
     match (request, marker) {
         (RecoveryRequest::Of(_), marker) => marker == RecoveryMarker::Seen(request),
-        (RecoveryRequest::Forced, RecoveryMarker::Refused { times }) => {
+        (RecoveryRequest::Forced, RecoveryMarker::RecoveryRefused { times }) => {
             times >= REFUSALS_MAX && !mutant!("refusal-stays-armed")
         }
-        (RecoveryRequest::Forced, RecoveryMarker::RestoreRefused { .. }) => false,
+        (RecoveryRequest::Forced, RecoveryMarker::UnforcedRestoreRefused { .. }) => false,
         (RecoveryRequest::Forced, _) => true,
     }
 }
@@ -93,15 +93,15 @@ pub(crate) fn after_refused_bootstrap(
 ) -> RecoveryMarker {
     let times = REFUSALS_MAX.min(refusals_of(request, marker) + 1);
     if request == Some(RecoveryRequest::Forced) {
-        RecoveryMarker::NotAlone { times }
+        RecoveryMarker::ForcedRestoreRefused { times }
     } else {
-        RecoveryMarker::RestoreRefused { times }
+        RecoveryMarker::UnforcedRestoreRefused { times }
     }
 }
 
 /// Whether the flag is ignored after [such refusals](after_refused_bootstrap).
 pub(crate) fn is_bootstrap_given_up(marker: Option<RecoveryMarker>) -> bool {
-    matches!(marker, Some(RecoveryMarker::NotAlone { times }) if times >= REFUSALS_MAX)
+    matches!(marker, Some(RecoveryMarker::ForcedRestoreRefused { times }) if times >= REFUSALS_MAX)
         && !mutant!("forced-restore-stays-armed")
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn marker_without_request(
     marker: Option<RecoveryMarker>,
 ) -> Option<RecoveryMarker> {
     match marker {
-        Some(RecoveryMarker::RestoreRefused { .. }) if disk.has_backup && !disk.is_member() => marker,
+        Some(RecoveryMarker::UnforcedRestoreRefused { .. }) if disk.has_backup && !disk.is_member() => marker,
         _ => None,
     }
 }
@@ -127,8 +127,8 @@ pub(crate) fn marker_without_request(
 fn refusals_of(request: Option<RecoveryRequest>, marker: Option<RecoveryMarker>) -> usize {
     let is_forced = request == Some(RecoveryRequest::Forced);
     match marker {
-        Some(RecoveryMarker::NotAlone { times }) if is_forced => times,
-        Some(RecoveryMarker::RestoreRefused { times }) if !is_forced => times,
+        Some(RecoveryMarker::ForcedRestoreRefused { times }) if is_forced => times,
+        Some(RecoveryMarker::UnforcedRestoreRefused { times }) if !is_forced => times,
         _ => 0,
     }
 }
@@ -153,10 +153,10 @@ pub(crate) fn after_refusal(
         return AfterRefusal::StartAsUsual;
     }
     let before = match marker {
-        Some(RecoveryMarker::Refused { times }) => times,
+        Some(RecoveryMarker::RecoveryRefused { times }) => times,
         _ => 0,
     };
-    AfterRefusal::Exit(RecoveryMarker::Refused { times: before + 1 })
+    AfterRefusal::Exit(RecoveryMarker::RecoveryRefused { times: before + 1 })
 }
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn the_refusals_of_a_restore_do_not_use_up_a_later_recovery() {
-        let marker = Some(RecoveryMarker::RestoreRefused { times: REFUSALS_MAX });
+        let marker = Some(RecoveryMarker::UnforcedRestoreRefused { times: REFUSALS_MAX });
         assert_eq!(judge_request(RecoveryRequest::Forced, Some(7), marker), Verdict::Attempt);
     }
 

@@ -37,7 +37,8 @@ fn without_healing(step: Step, own: &MemberState) -> Step {
             Step::Exit
         }
         Step::SetAside if own.halt().is_some() => Step::Stay,
-        // Those who have just answered refuse its connections as *removed*. Its node then stops, and the first arm ends the process.
+        // It starts only to be refused. Those who have just answered reject its connections as *removed*, so it serves nothing. Its node
+        // then stops, and the first arm ends the process.
         Step::SetAside | Step::AwaitProof => Step::Serve,
         step => step,
     }
