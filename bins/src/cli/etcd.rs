@@ -35,6 +35,7 @@ pub(crate) use auth::JwtOptions;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
+pub(crate) use list::has_empty_list_flag;
 use log::LogArgs;
 use tls::TlsArgs;
 
@@ -441,9 +442,10 @@ impl EtcdArgs {
                     "--{flag}: {member:?} looks like a comment, whose end is unknown; remove it"
                 ));
             }
+            let what = format!("the URL of {:?} in --{flag}", name.trim());
             // A member with several URLs is listed several times.
             let urls = listed.entry(name.trim().to_owned()).or_default();
-            *urls = address::join([urls.as_str(), &url_list(&format!("--{flag}"), url, Forms::Url)?]);
+            *urls = address::join([urls.as_str(), &url_list(&what, url, Forms::Url)?]);
         }
         Ok(listed)
     }
@@ -460,6 +462,9 @@ impl EtcdArgs {
             *listed = self.own_urls(listed, peer)?.to_owned();
         }
         let Some((_, id)) = listed.keys().zip(1..).find(|(listed, _)| *listed == name) else {
+            if listed.is_empty() {
+                return wrong(format!("--{flag} lists no member as NAME=URL"));
+            }
             let names: Vec<_> = listed.keys().map(String::as_str).collect();
             return wrong(format!("--{flag} lists {}, but not --name {name}", names.join(", ")));
         };

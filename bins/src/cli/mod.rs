@@ -14,6 +14,7 @@ mod top;
 mod undo;
 mod watch;
 
+use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -398,9 +399,26 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Reads etcd's configuration file, if there is one. As in etcd, it replaces all other flags and variables. Only
-    /// `--config`, `--join`, `--self-healing`, `--backup-…`, `--client-threads`, `--stop-with-stdin`, [`PlacementArgs`], [`StartArgs`] and [`FollowArgs`], which etcd does not
-    /// have, remain. Also returns the format of the log.
+    /// Fails if the operator has named members, but that would have no effect. A new member would then form a cluster alone, beside its
+    /// real one. `given` is the command line as it was typed.
+    pub(crate) fn check_members_have_effect(&self, given: &[OsString]) -> Result<(), ConfigError> {
+        let wrong = |message: &str| Err(ConfigError::Value(message.to_owned()));
+        if self.etcd.config_file.is_some() {
+            if self.id.is_some() || !self.members.is_empty() {
+                return wrong(
+                    "--id and --member have no effect beside --config-file; list the members in that file",
+                );
+            }
+        } else if self.names_members() && !self.etcd.has_list() && etcd::has_empty_list_flag(given) {
+            return wrong(
+                "--initial-cluster or --initial-cluster-file is empty; list the members, or leave the flag out for a cluster of one",
+            );
+        }
+        Ok(())
+    }
+
+    /// Reads etcd's configuration file, if there is one. As in etcd, it replaces etcd's flags and variables. Those that only raftkv has
+    /// remain. Also returns the format of the log.
     pub(crate) fn with_config_file(
         self,
         log_format: Option<LogFormat>,
@@ -412,7 +430,10 @@ impl ServeArgs {
         let (mut args, log_format) = Self::of_flags(file.flags).map_err(|message| wrong(&message))?;
         (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
         args.self_healing = self.self_healing.or(args.self_healing);
-        let args = Self {
+        args.etcd.take_list_file_of(&self.etcd);
+        let root_password_file =
+            self.start.root_password_file.clone().or(args.start.root_password_file.take());
+        let mut args = Self {
             config: self.config,
             join: self.join,
             stop_with_stdin: self.stop_with_stdin,
@@ -424,6 +445,7 @@ impl ServeArgs {
             memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..args
         };
+        args.start.root_password_file = root_password_file;
         Ok((args, log_format))
     }
 

@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::adopt::{self, access};
 use super::local::quoted;
+use super::snapshot::restore_mark::RestoreMark;
 use crate::cli::{MigrateArgs, RestoredMembers, SourceArgs, load_members_of_etcd, store_members_of_etcd};
 use crate::etcd_settings::{EtcdSettings, Origin, as_served};
 use crate::failure::Failure;
@@ -128,6 +129,7 @@ async fn write_data_dir(
     RestoredMembers::remove_unfinished(data_dir).map_err(in_dir).map_err(failed)?;
     let _for_owner = ForOwner::new(data_dir);
     let scratch = scratch(data_dir)?;
+    let _mark = RestoreMark::create(data_dir)?;
     let run = |from: From<'_>| {
         let mut progress = |step: &str| eprintln!("{step}");
         let mut note_members =

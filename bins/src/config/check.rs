@@ -73,7 +73,7 @@ impl NodeConfig {
         }
         if self.join && self.members.len() < 2 && self.name.is_some() {
             return wrong(
-                "with --initial-cluster-state existing, --initial-cluster must list a running member".into(),
+                "with --join or --initial-cluster-state existing, --initial-cluster must list a running member".into(),
             );
         }
         if self.join && self.members.len() < 2 {

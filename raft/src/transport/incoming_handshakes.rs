@@ -204,6 +204,10 @@ impl IncomingHandshakes {
             tracing::debug!(from = %hello.member, remote, "a member connected too early");
             return;
         }
+        // A node without an id forms no cluster. It only asks for a `status`, which shows the answer.
+        if matches!(refusal, Refusal::Joining) && hello.member == NodeId(0) {
+            return;
+        }
         self.warn((hello.member.0, "accepting", refusal.name()), || {
             let reason = refusal.explain(hello.member, hello.to);
             format!("refused {} from {} at {remote}: {reason}", hello.purpose.name(), hello.member)

@@ -125,7 +125,7 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut file = FileFlags::default();
     let Some(document) = loader.document.filter(|document| !document.is_null()) else { return Ok(file) };
     let mut known = super::flags_of_etcd(serve);
-    known.extend(["id", "member", "peer-listen", "client-listen"].map(str::to_owned));
+    known.extend(["id", "member", "peer-listen", "client-listen", "root-password-file"].map(str::to_owned));
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {

@@ -1,5 +1,6 @@
 //! Where the list of members comes from: `--initial-cluster`, or `--initial-cluster-file`.
 
+use std::ffi::OsString;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use raft::address;
@@ -7,7 +8,26 @@ use raft::address;
 use super::{ClusterState, EtcdArgs, wrong};
 use crate::config::{ConfigError, read_text};
 
+/// Whether the command line has one of the two flags with an empty value, as from a variable of a script that is not set.
+pub(crate) fn has_empty_list_flag(args: &[OsString]) -> bool {
+    let is_list_flag = |arg: &str| {
+        arg.starts_with('-')
+            && ["initial-cluster", "initial-cluster-file"].contains(&arg.trim_start_matches('-'))
+    };
+    let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
+    args.iter().filter_map(|arg| arg.strip_suffix('=')).any(is_list_flag)
+        || args.windows(2).any(|pair| matches!(pair, [flag, ""] if is_list_flag(flag)))
+}
+
 impl EtcdArgs {
+    /// etcd has no `--initial-cluster-file`. So that flag of the `command_line` replaces the list of etcd's configuration file.
+    pub(crate) fn take_list_file_of(&mut self, command_line: &Self) {
+        if command_line.initial_cluster_file.is_some() {
+            self.initial_cluster_file.clone_from(&command_line.initial_cluster_file);
+            self.initial_cluster = None;
+        }
+    }
+
     /// Whether either flag is given.
     pub(crate) const fn has_list(&self) -> bool {
         self.initial_cluster.is_some() || self.initial_cluster_file.is_some()

@@ -170,6 +170,8 @@ fn a_member_of_a_cluster_ignores_the_options_for_its_first_start() {
 fn each_mistake_is_explained() {
     for (line, expected) in [
         ("--name x --initial-cluster a=http://h:1", "lists a, but not --name x"),
+        ("--name a --initial-cluster ,", "lists no member"),
+        ("--name a --initial-cluster a=http://127", "the URL of \"a\" in --initial-cluster is"),
         ("--name a --initial-cluster a", "\"a\" is not NAME=URL"),
         ("--name a --initial-cluster a=h:1", "is not a URL such as"),
         (
@@ -283,6 +285,31 @@ fn scripts_may_leave_flags_empty_and_repeat_them() {
             .map(OsString::from);
     assert_eq!(as_for_etcd(args.to_vec(), std::iter::empty(), command)[2..], ["--name=a"]);
     assert_eq!(config("--name a --snapshot-count 5 --name=b").unwrap().name.as_deref(), Some("b"));
+}
+
+#[test]
+fn members_that_would_have_no_effect_are_refused() {
+    let check = |line: &str, given: &[&str]| {
+        serve(line).check_members_have_effect(&Vec::from_iter(given.iter().map(OsString::from)))
+    };
+    assert!(check("--name a", &["--initial-cluster="]).is_err());
+    assert!(check("--name a", &["-initial-cluster-file", ""]).is_err());
+    assert!(check("--config-file f --id 1", &[]).is_err());
+    assert!(check("--name a", &["--initial-cluster-token="]).is_ok());
+    assert!(check("--name a --initial-cluster-file f", &["--initial-cluster="]).is_ok());
+}
+
+#[test]
+fn a_list_file_and_a_root_password_count_with_a_configuration_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let yaml = dir.path().join("etcd.yml");
+    let list = dir.path().join("list");
+    std::fs::write(&yaml, "name: a\nroot-password-file: secret\n").unwrap();
+    std::fs::write(&list, "a=http://a:1\nb=http://b:1").unwrap();
+    let line = format!("--config-file {} --initial-cluster-file {}", yaml.display(), list.display());
+    let (args, _) = serve(&line).with_config_file(None).unwrap();
+    assert_eq!(args.node_config(None, None).unwrap().members.len(), 2);
+    assert_eq!(args.start.root_password_file, Some("secret".into()));
 }
 
 #[test]

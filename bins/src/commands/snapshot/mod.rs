@@ -2,6 +2,7 @@
 
 mod file;
 pub(crate) mod part;
+pub(crate) mod restore_mark;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,6 +28,7 @@ use crate::owner::ForOwner;
 pub(crate) use file::BackupFile;
 use file::OpenError;
 use part::{Part, at, directory};
+use restore_mark::RestoreMark;
 
 /// The data directories of `raftkv local`.
 const LOCAL: [&str; 3] = ["n1", "n2", "n3"];
@@ -272,18 +274,20 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
         true => LOCAL.iter().map(|node| data_dir.join(node)).collect(),
         false => vec![data_dir.clone()],
     };
-    let file = BackupFile::open(&args.file, Some(&data_dir))?;
     let disk = disk();
     let definite = |error: BackupError| Failure::NotDone(error.to_string());
     // Check all directories first, so that none is restored if another cannot be.
     dirs.iter().try_for_each(|dir| backup::check_data_dir(&disk, dir)).map_err(definite)?;
+    let _for_owners: Vec<_> = dirs.iter().map(|dir| ForOwner::new(dir)).collect();
+    let _marks = dirs.iter().map(|dir| RestoreMark::create(dir)).collect::<Result<Vec<_>, _>>()?;
+    let file = BackupFile::open(&args.file, Some(&data_dir))?;
     let mut found = None;
     for dir in &dirs {
-        let _for_owner = ForOwner::new(dir);
-        // The backup is read for a long time before anything is written. This folder keeps a start from forming an empty cluster.
-        disk.create_dir_all(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?;
         let lock = exclude_other_restores(dir)?;
-        backup::check_data_dir(&disk, dir).map_err(definite)?;
+        // Another command may have restored here since the first check.
+        if !disk.list(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?.is_empty() {
+            backup::check_data_dir(&disk, dir).map_err(definite)?;
+        }
         // Without the lock, the named members may be another command's.
         let remove_unfinished =
             || if lock.is_some() { RestoredMembers::remove_unfinished(dir) } else { Ok(()) };

@@ -86,8 +86,8 @@ impl fmt::Display for Waiting {
                 };
             }
             Self::ClusterExists => {
-                "waiting for a cluster to join: one has answered or called since this node started. If it is gone for good, restart \
-                 this node to form a new one. A folder removed-* in its data directory counts as such a cluster until you move it \
+                "waiting for a cluster to join: one has answered or called since this node started. Check that this node's list \
+                 names its members. If it is gone for good, restart this node to form a new one. A folder removed-* in its data directory counts as such a cluster until you move it \
                  elsewhere, and may have the only copy of the data"
             }
             Self::SeveralClusters => {
