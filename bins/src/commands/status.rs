@@ -78,9 +78,16 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty())
         && fronts.iter().all(|front| front.problems.is_empty());
-    let has_problem =
-        condition::has_damage(&conditions) || health.members.values().any(|it| !it.can(Ability::Store));
+    let has_problem = condition::has_damage(&conditions) || !all_store_writes(answers, &health);
     Ok(yes_if(reaches_source && has_leader && has_majority && all_answer && is_one_cluster && !has_problem))
+}
+
+/// A member whose log takes nothing cannot even store a new term. It then does not answer the leader, and is missing from `health`.
+fn all_store_writes(answers: &[Answer], health: &ClusterHealth) -> bool {
+    let mut reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    reports.all(|report| report.space == Space::Ample)
+        && unheard_by_leader(answers).is_empty()
+        && health.members.values().all(|member| member.can(Ability::Store))
 }
 
 /// The members that cannot be asked, because the cluster learns their addresses for clients only when they first run.
@@ -277,9 +284,10 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, healt
         text.extend(short_of_space(report));
     }
     text.extend(leader(answers).and_then(refused_for_space));
-    // A member without a state does not know the cluster version.
-    let upgrade = upgrade::remark(releases)
-        .filter(|_| !releases.keys().all(|id| condition::is_behind(conditions, *id)));
+    // A member without a state does not know the cluster version, nor does one that has not applied its log for lack of a leader.
+    let is_version_known =
+        leader(answers).is_some() && !releases.keys().all(|id| condition::is_behind(conditions, *id));
+    let upgrade = if is_version_known { upgrade::remark(releases) } else { None };
     let of_cluster = leader(answers).map(remarks).unwrap_or_default().into_iter().chain(upgrade);
     let id = condition::cluster_of(conditions).map(|id| format!("cluster {}", ClusterId(id)));
     for line in id.into_iter().chain(condition::remarks(conditions)).chain(of_cluster) {
@@ -460,7 +468,10 @@ mod tests {
         if let Ok(report) = &mut short.report {
             (report.space, report.free_bytes) = (Space::Low, Some(5 << 20));
         }
-        let text = table(&[report(1, RoleName::Leader, 3), short]);
+        let answers = [report(1, RoleName::Leader, 3), short];
+        assert!(all_store_writes(&answers[..1], &ClusterHealth::default()));
+        assert!(!all_store_writes(&answers, &ClusterHealth::default()), "the leader does not know of it");
+        let text = table(&answers);
         assert_eq!(text.lines().count(), 4, "{text}");
         assert!(text.contains("node 2 is short of disk space (5.0 MiB free)\n"), "{text}");
     }
