@@ -47,6 +47,7 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// The scheduled backups of one member.
 pub(super) struct Backups {
     schedule: BackupSchedule,
+    data_dir: PathBuf,
     /// When the newest backup was saved, in ms since the Unix epoch; 0 if there is none.
     newest_ms: Arc<AtomicI64>,
     /// Whether the last attempt has failed.
@@ -153,6 +154,7 @@ impl Backups {
         let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));
         Ok(Some(Self {
             schedule,
+            data_dir: config.data_dir.clone(),
             newest_ms,
             is_failing: Arc::default(),
             count_failure,
@@ -217,7 +219,9 @@ impl Backups {
         if self.until_due(folder).await?.is_zero() {
             let (saved_at, keep) = (Timestamp::now(), self.schedule.keep);
             let (file, raft) = (raft.snapshot().await.map_err(failed)?, raft.clone());
+            let data_dir = self.data_dir.clone();
             let save = move |folder: &Folder| {
+                folder.expect_no_use_of_reserve(&data_dir, &raft, file.bytes)?;
                 let (path, Verified { revision, lost }) = folder.save(&raft, &file, saved_at)?;
                 tracing::info!(file = %path.display(), revision, "saved a backup");
                 for version in &lost {
@@ -339,6 +343,27 @@ impl Folder {
             remove::file(&RealDisk, &path, Replacement::Source).map_err(at(&path))?;
         }
         Ok(Some(lock))
+    }
+
+    /// On the disk of the data, a backup must leave the cleanup reserve. Otherwise not even a delete could free space there.
+    fn expect_no_use_of_reserve(
+        &self,
+        data_dir: &Path,
+        raft: &RaftHandle<Response>,
+        bytes: u64,
+    ) -> Result<(), Failure> {
+        let device = |dir: &Path| RealDisk.inode(dir).ok().flatten().map(|(device, _)| device);
+        let spare = raft::internal::spare_space(raft);
+        let Some(spare_bytes) = spare.measured_bytes() else { return Ok(()) };
+        if device(&self.dir) != device(data_dir) || bytes + spare.cleanup_bytes() <= spare_bytes {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "{} is on the disk of the data, and a backup of {} would take the space that deletes need; choose another disk, or move \
+             the oldest backups elsewhere and keep fewer",
+            self.dir.display(),
+            size(bytes)
+        )))
     }
 
     fn save(

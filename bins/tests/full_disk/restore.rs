@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use kv::client::Writer;
-use kv::command::{Put, Txn, TxnOperation};
+use kv::command::{KeyRange, Put, Txn, TxnOperation};
 use raft::disk::{Disk, RealDisk};
 
 use super::{MIB, in_a_namespace, mount};
@@ -151,4 +151,15 @@ fn a_full_backup_directory_is_reported_and_keeps_its_backups() {
     let status = stdout(&raftkv(&["status", "--endpoints", &node.client], ""));
     assert!(status.contains("cannot save its scheduled backups"), "{status}");
     assert!(files(Path::new(&dir)).iter().any(|path| path.metadata().unwrap().len() > 600 << 10));
+    drop(node);
+
+    // On the disk of the data, backups stop while a delete still fits.
+    let mut node = on_disk_of(64 * MIB, "data");
+    node.start(&["--backup-dir", &node.path("data/backups"), "--backup-interval", "1s"]);
+    let client = client(std::slice::from_ref(&node.client), 1);
+    for n in 0..16 {
+        run(client.put(format!("k{n}"), random_value(n, 600 << 10))).unwrap();
+    }
+    run(eventually("the backups stop", || async { node.log().contains("the space that deletes need") }));
+    run(client.delete(KeyRange::Key("k0".into()), false)).unwrap();
 }

@@ -32,11 +32,12 @@ impl AnchoredDir {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_file_is_written_into_the_directory_that_was_opened() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("store");
