@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, mpsc};
 
-use super::calls::Calls;
+use super::calls::{Calls, format};
 use super::healing::{Healing, NAMING};
 use super::options::Options;
 use super::position::PositionFile;
@@ -289,6 +289,8 @@ impl Program for Service {
         ));
         crate::internal::spawn(Arc::clone(&calls).serve(requests));
         crate::internal::spawn(timers::run(Arc::clone(&calls)));
+        let leader = Arc::clone(&calls);
+        crate::internal::spawn(async move { leader.while_leading(|| format::raise(&leader)).await });
         if calls.shared.versions.newest().number() > 1 {
             crate::internal::spawn(switch::switch_when_ready(Arc::clone(&calls)));
         }

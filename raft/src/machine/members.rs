@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::calls::survey::version_of;
 use super::calls::{Calls, PAUSE};
-use super::switch::version_of;
 use super::wire::Request;
 use crate::clock::sleep;
 use crate::core::{Configuration, NodeId, Reason, RequestError};

@@ -1,0 +1,49 @@
+//! Asks members a question whose answer is a number.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Calls;
+use crate::clock::timeout;
+use crate::core::{NodeId, Reason, RequestError};
+use crate::machine::encoding::decode;
+use crate::machine::wire::{Reply, Request};
+
+/// The pause between two surveys.
+pub(in crate::machine) const SURVEY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The newest version or format of each member; `None` for one that does not answer.
+type Survey = BTreeMap<NodeId, Option<u32>>;
+
+/// The newest version that a member's program has; `None` if it does not answer in time.
+pub(in crate::machine) async fn version_of(calls: &Calls, member: NodeId, within: Duration) -> Option<u32> {
+    newest_of(calls, member, within, Request::Version).await
+}
+
+async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
+    match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
+        Ok(Reply::Done(number)) => decode(&number).ok(),
+        // Its release is older than the question.
+        Err(RequestError::NotDone(Reason::Encoding(_))) => Some(1),
+        _ => None,
+    }
+}
+
+/// Asks all members at once for their newest version or format.
+pub(in crate::machine) async fn survey(
+    calls: &Arc<Calls>,
+    within: Duration,
+    question: fn() -> Request<'static>,
+) -> Survey {
+    let members = calls.raft.membership().borrow().configuration.members();
+    let ask = |member| {
+        let calls = Arc::clone(calls);
+        (member, tokio::spawn(async move { newest_of(&calls, member, within, question()).await }))
+    };
+    let mut survey = Survey::new();
+    for (member, answer) in members.into_iter().map(ask).collect::<Vec<_>>() {
+        survey.insert(member, answer.await.ok().flatten());
+    }
+    survey
+}
