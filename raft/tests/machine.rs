@@ -2,6 +2,7 @@
 
 mod healing;
 mod operations;
+mod values;
 mod versions;
 
 use std::path::Path;

@@ -3,6 +3,7 @@
 //! A call keeps its session and request number however often it is sent, so repeating it is always safe: see
 //! [`sessions`](super::sessions).
 
+pub(super) mod compare;
 pub(super) mod format;
 pub(super) mod survey;
 
@@ -18,6 +19,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use super::encoding::encode;
 use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
+use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{SharedClock, sleep, timeout};
 use crate::core::{Change, Index, NodeId, Reason, RequestError, Term};
 use crate::internal::VoterTarget;
@@ -39,6 +41,8 @@ pub(super) struct Calls {
     pub(super) timeout: Duration,
     pub(super) voter_target: Arc<VoterTarget>,
     format_survey: LastSurvey,
+    blocking: SharedBlocking,
+    digest_worker: OnceLock<Arc<dyn Worker>>,
     time: ClusterTime,
     /// Distinguishes this process from earlier ones of the same member.
     process: u64,
@@ -92,6 +96,7 @@ impl Calls {
     pub(super) fn new(
         raft: RaftHandle<Reply>,
         clock: SharedClock,
+        blocking: SharedBlocking,
         process: u64,
         shared: Arc<Shared>,
         timeout: Duration,
@@ -103,6 +108,8 @@ impl Calls {
             timeout,
             voter_target,
             format_survey: LastSurvey::default(),
+            blocking,
+            digest_worker: OnceLock::new(),
             process,
             leadership: raft.leadership(),
             news: Notify::new(),
@@ -280,6 +287,11 @@ impl Calls {
             Request::Append(body) => return self.append(Content::Body(body)).await,
             Request::Version => return number_reply(self.shared.versions.newest().number()),
             Request::Format => return number_reply(FORMAT_4.into()),
+            Request::Digest(sample) => {
+                return Box::pin(compare::digest(self, sample))
+                    .await
+                    .map_or(Ok(Reply::Nothing), number_reply);
+            }
             Request::AddMember(id, address) => {
                 self.refuse_if_joining(id, address).await?;
                 self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
@@ -332,6 +344,10 @@ impl Calls {
         let request = postcard::from_bytes(request).map_err(|error| other_version("request", &error))?;
         self.check(&request)?;
         self.perform(request).await
+    }
+
+    fn digest_worker(&self) -> &dyn Worker {
+        &**self.digest_worker.get_or_init(|| self.blocking.worker("digest"))
     }
 
     fn term(&self) -> Term {

@@ -2,13 +2,26 @@
 //!
 //! serde skips a field that a type does not know. A member that did so would silently differ from the others, so
 //! [`decode_whole`] finds such fields.
+//!
+//! serde also does not promise that a value comes back as it was: a type can leave out a field that it then requires, or read one
+//! variant of an untagged enum as another. [`encode_intact`] finds that out by trying.
+
+mod digest;
+mod nested_options;
+mod path;
 
 use std::any::type_name;
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use rmpv::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+pub(super) use digest::Purpose;
+use digest::{place_of_change, summarize};
+use nested_options::{PREFIX, Reader};
+use path::key_name;
 
 /// How many names are tested for one value. Each test decodes all of it.
 const PROBES_MAX: usize = 64;
@@ -18,7 +31,41 @@ const PROBES_MAX: usize = 64;
 /// # Errors
 /// The type refuses to be encoded.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    rmp_serde::to_vec_named(value).map_err(|error| format!("cannot encode a {}: {error}", type_name::<T>()))
+    encode_with_digest(value).map(|(bytes, _)| bytes)
+}
+
+/// Also returns the digest for a round trip.
+fn encode_with_digest<T: Serialize>(value: &T) -> Result<(Vec<u8>, u64), String> {
+    let summary =
+        summarize(value, Purpose::RoundTrip).map_err(|error| cannot("encode", type_name::<T>(), &error))?;
+    let mut bytes = encode_plain(value)?;
+    if !summary.nils_in_some.is_empty() && !crate::mutant!("machine-nested-option-lost") {
+        bytes = nested_options::extend(&bytes, &summary.nils_in_some)
+            .map_err(|error| cannot("encode", type_name::<T>(), &error))?;
+    }
+    Ok((bytes, summary.digest))
+}
+
+/// Encodes a value as release 0.3.0 does, which loses nested options.
+pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
+    rmp_serde::to_vec_named(value).map_err(|error| cannot("encode", type_name::<T>(), &error))
+}
+
+/// Encodes a value, and makes sure that decoding gives the same one. The error says where it would not.
+pub(super) fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
+    let (bytes, original) = encode_with_digest(value)?;
+    let decoded: T = decode(&bytes)?;
+    if digest(&decoded, Purpose::RoundTrip)? != original {
+        let place = place_of_change(value, &decoded);
+        return Err(format!("a {} is another value after decoding{place}", type_name::<T>()));
+    }
+    Ok(bytes)
+}
+
+/// A number that is the same for equal values, whatever the order in their maps and sets.
+pub(super) fn digest<T: Serialize>(value: &T, purpose: Purpose) -> Result<u64, String> {
+    let summary = summarize(value, purpose).map_err(|error| cannot("encode", type_name::<T>(), &error))?;
+    Ok(summary.digest)
 }
 
 /// Decodes a state, command or response, for example for an [`Observer`](super::Observer).
@@ -26,7 +73,33 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
 /// # Errors
 /// The bytes are of another type. The message says how to fix it.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| format!("cannot read a {}: {error}", type_name::<T>()))
+    let failed = |why: &dyn Display| cannot("read", type_name::<T>(), why);
+    let from_tree = || parse(bytes).map(|(tree, _)| T::deserialize(Reader::new(&tree)));
+    if has_nested_options(bytes) {
+        return from_tree().ok_or_else(|| failed(&"it is damaged"))?.map_err(|error| failed(&error));
+    }
+    rmp_serde::from_slice(bytes).map_err(|error| match from_tree() {
+        // This one has the path.
+        Some(Err(located)) => failed(&located),
+        _ => failed(&error),
+    })
+}
+
+fn cannot(verb: &str, type_name: &str, why: &dyn Display) -> String {
+    format!("cannot {verb} a {type_name}: {why}")
+}
+
+fn has_nested_options(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&PREFIX)
+}
+
+/// Names the part of an encoded value that release 0.3.0 cannot read, if there is one.
+pub(super) fn needs_format_4(bytes: &[u8]) -> Option<String> {
+    if !has_nested_options(bytes) {
+        return None;
+    }
+    let (tree, _) = parse(bytes)?;
+    nested_options::refuse(&tree).err().map(|error| error.to_string())
 }
 
 /// Why bytes are not completely a value of some type.
@@ -71,28 +144,13 @@ pub(super) fn decode_whole<T: Serialize + DeserializeOwned>(
     Ok(value)
 }
 
-/// Encodes a value, and makes sure that [`decode_whole`] can read it again. serde does not promise that: a type can leave out a field
-/// that it then requires.
-pub(super) fn encode_readable<T: Serialize + DeserializeOwned>(
-    value: &T,
-    unknown: UnknownFields,
-) -> Result<Vec<u8>, Misfit> {
-    let bytes = encode(value).map_err(Misfit::Unreadable)?;
-    let again = decode::<T>(&bytes).and_then(|decoded| encode(&decoded)).map_err(Misfit::Unreadable)?;
-    // A lost field changes the length. The search for it is slow for a large hash map, whose order differs each time.
-    if again.len() != bytes.len() {
-        decode_whole::<T>(&bytes, unknown)?;
-    }
-    Ok(bytes)
-}
-
 /// A field in `bytes` that has no influence on `value`, which was decoded from them.
 ///
 /// This encodes the value again, because a hook in the decoder would miss what serde buffers: flattened structs, and tagged or
 /// untagged enums. A field that is missing then may only have another name, or be left out when empty. But such a field does not
 /// accept values of two different types without any effect.
 fn ignored_field<T: Serialize + DeserializeOwned>(bytes: &[u8], value: &T) -> Option<String> {
-    let again = encode(value).ok().filter(|again| !bytes.starts_with(again))?;
+    let again = encode_plain(value).ok().filter(|again| !bytes.starts_with(again))?;
     let ((stored, _), (known, _)) = (parse(bytes)?, parse(&again)?);
     let mut missing = Vec::new();
     compare(&stored, &known, &mut Vec::new(), &mut |path, other| {
@@ -105,10 +163,10 @@ fn ignored_field<T: Serialize + DeserializeOwned>(bytes: &[u8], value: &T) -> Op
     let has_no_effect = |path: &[Step], probe: Value| {
         let mut changed = stored.clone();
         *path.iter().try_fold(&mut changed, |value, step| child(value, step.position))? = probe;
-        let mut bytes = Vec::new();
-        rmpv::encode::write_value(&mut bytes, &changed).ok()?;
+        let mut probed = Vec::from(if has_nested_options(bytes) { &[PREFIX][..] } else { &[] });
+        rmpv::encode::write_value(&mut probed, &changed).ok()?;
         // Only the length, because the order of a hash map differs each time.
-        (encode(&decode::<T>(&bytes).ok()?).ok()?.len() == again.len()).then_some(())
+        (encode_plain(&decode::<T>(&probed).ok()?).ok()?.len() == again.len()).then_some(())
     };
     let probes = || [Value::from(true), Value::from("a value that no field has")];
     let mut suspects = missing.iter().take(PROBES_MAX);
@@ -130,7 +188,8 @@ pub(super) fn difference(one: &[u8], other: &[u8]) -> Option<String> {
 }
 
 /// The first value in `bytes`, and the bytes after it.
-pub(super) fn parse(mut bytes: &[u8]) -> Option<(Value, &[u8])> {
+pub(super) fn parse(bytes: &[u8]) -> Option<(Value, &[u8])> {
+    let mut bytes = bytes.strip_prefix(&[PREFIX]).unwrap_or(bytes);
     let value = rmpv::decode::read_value(&mut bytes).ok()?;
     Some((value, bytes))
 }
@@ -165,8 +224,9 @@ fn compare(
         (Value::Map(one), Value::Map(other)) => {
             let other: std::collections::BTreeMap<_, _> =
                 other.iter().map(|(key, value)| (key.to_string(), value)).collect();
-            let name = |key: &Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
-            one.iter().map(|(key, value)| (name(key), value, other.get(&key.to_string()).copied())).collect()
+            one.iter()
+                .map(|(key, value)| (key_name(key), value, other.get(&key.to_string()).copied()))
+                .collect()
         }
         (Value::Array(one), Value::Array(other)) => {
             one.iter().enumerate().map(|(at, value)| (at.to_string(), value, other.get(at))).collect()
@@ -187,6 +247,7 @@ fn compare(
 #[cfg(test)]
 mod tests {
     use serde::Deserialize;
+    use testkit::golden_bytes::{check_text, hex};
 
     use super::*;
 
@@ -248,6 +309,35 @@ mod tests {
             owner: u64,
         }
         assert_eq!(unknown::<Changed>(&job(None)), None);
+    }
+
+    #[test]
+    fn nested_options_and_digests_do_not_change() {
+        let value =
+            (Some(None::<u8>), None::<u8>, vec![Some(Some(()))], job(Some(1)), Ok::<_, ()>((-1, 1.5, true)));
+        let text = format!(
+            "{}\n{:x}\n",
+            hex(&encode(&value).unwrap()),
+            digest(&value, Purpose::Comparison).unwrap()
+        );
+        check_text("machine-4-values", &text);
+        assert_eq!(encode(&job(None)), encode_plain(&job(None)));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_types, reason = "a user's type may have them")]
+    fn the_order_counts_in_lists_but_not_in_maps_and_sets() {
+        use std::collections::{HashMap, HashSet, VecDeque};
+        fn of(value: impl Serialize) -> u64 {
+            digest(&value, Purpose::Comparison).unwrap()
+        }
+        let map = |shift| (0..50).map(|key| (key, (key + shift) % 50)).collect::<HashMap<u8, u8>>();
+        assert_eq!(of(map(0)), of(map(0)));
+        assert_ne!(of(map(0)), of(map(1)));
+        assert_eq!(of((0..50).collect::<HashSet<u8>>()), of((0..50).collect::<HashSet<u8>>()));
+        assert_ne!(of(vec![1, 2]), of(vec![2, 1]));
+        assert_ne!(of(&[1, 2][..]), of(&[2, 1][..]));
+        assert_ne!(of(VecDeque::from([1, 2])), of(VecDeque::from([2, 1])));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, mpsc};
 
-use super::calls::{Calls, format};
+use super::calls::{Calls, compare, format};
 use super::healing::{Healing, NAMING};
 use super::options::Options;
 use super::position::PositionFile;
@@ -229,6 +229,15 @@ impl Service {
     }
 }
 
+/// Runs until the node has stopped.
+async fn raise_format_and_compare(calls: Arc<Calls>) {
+    let lead = || async {
+        format::raise(&calls).await;
+        compare::lead(&calls).await;
+    };
+    calls.while_leading(lead).await;
+}
+
 fn restorer(path: PathBuf, dir: MachineDir, wall_clock: Option<WallClock>) -> RestoreBackup {
     Arc::new(move || {
         let unix_ms = wall_clock.as_ref().map_or(0, |now| now());
@@ -282,6 +291,7 @@ impl Program for Service {
         let calls = Arc::new(Calls::new(
             raft,
             clock,
+            environment.blocking,
             process,
             Arc::clone(&self.shared),
             self.options.timeout,
@@ -289,8 +299,7 @@ impl Program for Service {
         ));
         crate::internal::spawn(Arc::clone(&calls).serve(requests));
         crate::internal::spawn(timers::run(Arc::clone(&calls)));
-        let leader = Arc::clone(&calls);
-        crate::internal::spawn(async move { leader.while_leading(|| format::raise(&leader)).await });
+        crate::internal::spawn(raise_format_and_compare(Arc::clone(&calls)));
         if calls.shared.versions.newest().number() > 1 {
             crate::internal::spawn(switch::switch_when_ready(Arc::clone(&calls)));
         }

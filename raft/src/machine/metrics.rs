@@ -46,6 +46,8 @@ pub struct Metrics {
     pub calls_time: Duration,
     /// The commands that were [skipped](super::Machine::SKIPS_PANICS) since its start.
     pub skipped_commands: u64,
+    /// Whether this member leads, and has found in its last comparison that members have different states.
+    pub states_differ: bool,
 }
 
 /// Counts the calls of this process.
@@ -91,6 +93,8 @@ impl Metrics {
             calls_unknown: read(&calls.unknown),
             calls_time: Duration::from_micros(read(&calls.time_us)),
             skipped_commands: read(&shared.skipped_commands),
+            states_differ: status.core.role == RoleName::Leader
+                && shared.comparison.states_differ.load(Ordering::Relaxed),
         }
     }
 }
@@ -110,6 +114,7 @@ impl fmt::Display for Metrics {
             ("learners", self.learners),
             ("state_version", self.state_version.into()),
             ("program_version", self.program_version.into()),
+            ("states_differ", self.states_differ.into()),
         ];
         for (name, value) in gauges {
             writeln!(f, "# TYPE raft_{name} gauge\nraft_{name} {value}")?;

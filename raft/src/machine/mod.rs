@@ -6,7 +6,7 @@
 //! # Limits
 //!
 //! The state is in memory, twice: every snapshot clones it, and the clone is kept to undo a command that panics. Commands
-//! wait for the clone. A start decodes the newest snapshot and applies the log after it. So this is meant for states that
+//! wait for the clone, and for a short-lived third one when the members compare their states. A start decodes the newest snapshot and applies the log after it. So this is meant for states that
 //! are quickly cloned. For larger ones, share parts of the state between clones with [`Arc`](std::sync::Arc) or persistent
 //! collections, or implement [`StateMachine`](crate::state_machine::StateMachine), which can keep its state on disk.
 //!
@@ -58,7 +58,7 @@
 //! go back. `docs/tutorial-upgrade.md` shows how to simulate that first.
 //!
 //! Without a new version, a changed type is not safe in a running cluster. A member stops if it meets a field or a variant that
-//! it does not know, or if its responses differ from those of the majority.
+//! it does not know, or if its responses or its state differ from those of the majority.
 //!
 //! # Changing the members
 //!
@@ -94,6 +94,7 @@ pub(crate) mod position;
 pub mod raw;
 mod recovery;
 mod replica;
+mod sample;
 mod sessions;
 mod shared;
 mod state;
@@ -138,12 +139,12 @@ pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 ///
 /// - No clock: use [`Context::time`] or [`Context::calendar_time`].
 /// - No random numbers: use [`Context::random`].
-/// - No `HashMap` or `HashSet` in the state: their order differs between members. Use `BTreeMap` and `BTreeSet`.
+/// - Nothing may depend on the order of a `HashMap` or `HashSet`, which differs between members. In the state, use `BTreeMap` and `BTreeSet`.
 /// - Nothing outside of `self`, such as files, statics or environment variables.
 /// - All of the state must be serialized. A field with `#[serde(skip)]` is lost at a restart.
 ///
 /// The simulator finds violations and says which rule it was: see `docs/tutorial.md`. In a running cluster, the leader
-/// compares the responses of all members, and a member that differs from a majority stops.
+/// compares the responses of all members, and now and then their states. A member that differs from a majority stops.
 ///
 /// A type needs no cluster to be tested:
 ///

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::changes::Changes;
-use super::encoding::{decode, encode};
+use super::encoding::{decode, encode_intact};
 use super::healing::Healing;
 use super::metrics::Metrics;
 use super::observer::{Observer, Typed};
@@ -142,12 +142,11 @@ impl<M: Machine> Node<M> {
     /// Dropping the future does not cancel the command.
     ///
     /// # Errors
-    /// [`NotDone`](RequestError::NotDone): the command was not applied and never will be. With [`Reason::Encoding`], the
-    /// cluster may still be at a [version](Machine::VERSION) that does not understand it.
+    /// [`NotDone`](RequestError::NotDone): the command was not applied and never will be. With [`Reason::Encoding`], it would
+    /// not arrive as it was sent, or the cluster is still at a [version](Machine::VERSION) that does not understand it.
     /// [`Unknown`](RequestError::Unknown): it may have been applied, or may still be. Read the state to find out.
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
-        let command = encode(&command).map_err(Reason::Encoding)?;
-        let response = self.raw.call(&command).await?;
+        let response = self.raw.call_checked(encode_intact(&command)).await?;
         decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
     }
 

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::io;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -62,13 +63,38 @@ impl RawNode {
     /// # Errors
     /// See [`Node::call`](super::Node::call).
     pub async fn call(&self, command: &[u8]) -> Result<Vec<u8>, RequestError> {
+        self.call_checked(self.check(command)).await
+    }
+
+    /// In the log, a command that cannot be read would stop all members.
+    fn check(&self, command: &[u8]) -> Result<Vec<u8>, String> {
+        let read = self.calls().shared.versions.newest().read_command(command);
+        read.map(|_| command.to_vec()).map_err(|misfit| misfit.to_string())
+    }
+
+    /// The same as [`call`](Self::call) for a command that is known to be readable, or the reason why it is not.
+    pub(super) async fn call_checked(
+        &self,
+        command: Result<Vec<u8>, String>,
+    ) -> Result<Vec<u8>, RequestError> {
+        let sent = AtomicBool::new(false);
+        let call = async {
+            let command = command.map_err(Reason::Encoding)?;
+            Self::call_any_version(self.life.running().await, &command, &sent).await
+        };
+        self.timed(&sent, pin!(call)).await
+    }
+
+    /// Runs a call within the timeout, and counts it.
+    async fn timed<T>(
+        &self,
+        sent: &AtomicBool,
+        call: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
         let Calls { clock, timeout: within, .. } = &**self.calls();
-        let (sent, began) = (AtomicBool::new(false), clock.now());
-        let result = timeout(&**clock, *within, async {
-            Self::call_any_version(self.life.running().await, command, &sent).await
-        })
-        .await;
-        let result = result.unwrap_or_else(|_| Err(unless(&sent, timed_out(*within))));
+        let began = clock.now();
+        let result = timeout(&**clock, *within, call).await;
+        let result = result.unwrap_or_else(|_| Err(unless(sent, timed_out(*within))));
         self.counters.count(&result, clock.now().since(began));
         result
     }
@@ -78,16 +104,10 @@ impl RawNode {
         command: &[u8],
         sent: &AtomicBool,
     ) -> Result<Vec<u8>, RequestError> {
-        let versions = &calls.shared.versions;
-        // In the log, a command that cannot be read would stop all members.
-        versions.newest().read_command(command).map_err(|misfit| Reason::Encoding(misfit.to_string()))?;
         loop {
-            let (version, command) = match versions.newest().number() {
-                newest if newest == calls.shared.version().unwrap_or(1) => (newest, Cow::Borrowed(command)),
-                _ => Box::pin(Self::translate(calls, command)).await?,
-            };
+            let (version, command) = Self::in_current_version(calls, command).await?;
             if let Some(response) = calls.call(version, &command, sent).await? {
-                let response = versions.upgrade_response(version, &response);
+                let response = calls.shared.versions.upgrade_response(version, &response);
                 return response.map_err(|error| RequestError::Unknown(Reason::Encoding(error)));
             }
             calls.catch_up().await?;
@@ -95,6 +115,16 @@ impl RawNode {
     }
 
     /// The version of the state, and the command in it.
+    async fn in_current_version<'a>(
+        calls: &Arc<Calls>,
+        command: &'a [u8],
+    ) -> Result<(u32, Cow<'a, [u8]>), Reason> {
+        match calls.shared.versions.newest().number() {
+            newest if newest == calls.shared.version().unwrap_or(1) => Ok((newest, Cow::Borrowed(command))),
+            _ => Box::pin(Self::translate(calls, command)).await,
+        }
+    }
+
     async fn translate<'a>(calls: &Arc<Calls>, command: &'a [u8]) -> Result<(u32, Cow<'a, [u8]>), Reason> {
         let Calls { shared, .. } = &**calls;
         let (newest, mut is_current) = (shared.versions.newest().number(), false);

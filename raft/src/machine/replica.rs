@@ -88,10 +88,8 @@ impl Replica {
             let (reply, effect) = result?;
             self.hashes.record(index, state.hash);
             match &effect {
-                Effect::None => {}
-                Effect::Command(command) => {
-                    shared.publish(command, entry.term <= self.log_end.term && index <= self.log_end.index);
-                }
+                Effect::None | Effect::Sample | Effect::Verdict { .. } => {}
+                Effect::Command(command) => shared.publish(command, self.is_replay(entry)),
                 Effect::Switch => shared.publish_state(),
             }
             Ok((reply, effect))
@@ -104,6 +102,7 @@ impl Replica {
                 format!("{panic}; correct it or set `Machine::SKIPS_PANICS`, and start all members again"),
             ),
         })?;
+        self.compare(entry, &effect)?;
         self.observe(&effect);
         self.journal.push(entry.clone());
         if is_skipped {
@@ -117,6 +116,29 @@ impl Replica {
         Ok(reply)
     }
 
+    /// Whether the log had this entry at the start.
+    fn is_replay(&self, entry: &Entry) -> bool {
+        entry.term <= self.log_end.term && entry.index <= self.log_end.index
+    }
+
+    /// Does this member's part in a [comparison](super::calls::compare) of the states.
+    fn compare(&self, entry: &Entry, effect: &Effect) -> Result<(), StateMachineError> {
+        let comparison = &self.shared.comparison;
+        match *effect {
+            Effect::Sample if !self.is_replay(entry) => {
+                comparison.take_sample(entry.index, &self.shared.live().state.machine);
+            }
+            Effect::Verdict { sample, digest } if comparison.differs(sample, digest) => {
+                let advice = "the type breaks a rule of `Machine`, or was changed without a new `Machine::VERSION`; correct \
+                              it, and replace this member by an empty one";
+                let context = format!("this member's state at {sample} differs from that of a quorum");
+                return Err(unsupported(context, advice.to_owned()));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn observe(&self, effect: &Effect) {
         if let (Effect::Switch, Some(version)) = (effect, self.shared.version()) {
             tracing::info!(version, "the state has a new version");
@@ -124,7 +146,7 @@ impl Replica {
         let Some(observer) = &self.observer else { return };
         let state = &self.shared.live().state;
         match effect {
-            Effect::None => {}
+            Effect::None | Effect::Sample | Effect::Verdict { .. } => {}
             Effect::Command(command) => observer.applied(command, &state.machine),
             Effect::Switch => {
                 let applied = Applied { last: state.visible_id(state.applied.last), ..state.applied.clone() };

@@ -7,6 +7,7 @@ use std::task::{Poll, Waker};
 
 use tokio::sync::Notify;
 
+use super::sample::Comparison;
 use super::state::{AppliedCommand, State};
 use super::versions::{Instance, Versions};
 
@@ -33,6 +34,7 @@ pub(super) struct Shared {
     pub(super) skipped_commands: AtomicU64,
     /// Notified when the next start should not apply the log so far again.
     pub(super) snapshot_wanted: Notify,
+    pub(super) comparison: Comparison,
     feeds: Mutex<Vec<Weak<Mutex<Feed>>>>,
     has_stopped: AtomicBool,
 }
@@ -78,6 +80,7 @@ impl Shared {
             has_panicked: AtomicBool::new(false),
             skipped_commands: AtomicU64::new(0),
             snapshot_wanted: Notify::new(),
+            comparison: Comparison::default(),
             feeds: Mutex::default(),
             has_stopped: AtomicBool::new(false),
         }

@@ -13,10 +13,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Context;
-use super::encoding::{Misfit, UnknownFields};
+use super::encoding::{UnknownFields, needs_format_4};
 use super::sessions::Sessions;
-use super::versions::{ApplyError, Instance, Versions};
-use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Stamp, Unpacked, unpack_entry};
+use super::versions::{ApplyError, Instance, Response, Versions};
+use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
@@ -81,6 +81,13 @@ pub(super) enum Effect {
     None,
     Command(AppliedCommand),
     Switch,
+    /// Nothing, but the state is to be [compared](super::calls::compare).
+    Sample,
+    /// Nothing, but a quorum had this digest at an earlier sample.
+    Verdict {
+        sample: Index,
+        digest: u32,
+    },
 }
 
 /// Why an entry cannot be applied.
@@ -91,10 +98,14 @@ pub(super) enum Fault {
     Panicked(String),
 }
 
-/// The user's type cannot decode its own encoding of the state.
+/// Why a snapshot would not give the state back.
 #[derive(Debug, thiserror::Error)]
-#[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
-pub(super) struct Unreadable(Misfit);
+pub(super) enum Unreadable {
+    #[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
+    ByType(String),
+    #[error("the state has {0}, which raftkv 0.3.0 would lose; update all members")]
+    ByOldRelease(String),
+}
 
 /// What to do with the command in an entry.
 #[derive(Clone, Copy)]
@@ -191,6 +202,10 @@ impl State {
             Content::Timer { version } => {
                 return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
             }
+            Content::Sample => return Ok((Reply::Nothing, Effect::Sample)),
+            Content::Verdict { sample, digest } => {
+                return Ok((Reply::Nothing, Effect::Verdict { sample, digest }));
+            }
         };
         let (version, stamp, command) = match body {
             Body::Open { member, process } => {
@@ -213,13 +228,13 @@ impl State {
         if self.version().is_none() {
             versions.get(version).map_err(Fault::Unsupported)?;
         }
-        if let Mode::Skip(panic) = mode {
-            self.answered(index, &stamp, None);
-            let reply =
-                Reply::BadResponse(format!("the command was skipped, because `apply` panicked: {panic}"));
-            return Ok((reply, Effect::None));
-        }
-        self.call(index, &stamp, entry.slice_ref(command), unknown_fields(format))
+        let (reply, effect) = self.call(index, entry.slice_ref(command), unknown_fields(format), mode)?;
+        let response = match &effect {
+            Effect::Command(applied) => Some(&applied.response),
+            _ => None,
+        };
+        self.sessions.keep(&stamp, response);
+        Ok((reply, effect))
     }
 
     /// The state decides whether the deadline has come. So a second entry for the same deadline does nothing.
@@ -266,23 +281,35 @@ impl State {
     fn call(
         &mut self,
         index: Index,
-        stamp: &Stamp,
         command: Bytes,
         unknown: UnknownFields,
+        mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
+        if let Mode::Skip(panic) = mode {
+            self.add_to_hash(index, SKIPPED);
+            let why = format!("the command was skipped, because `apply` panicked: {panic}");
+            return Ok((Reply::BadResponse(why), Effect::None));
+        }
         let applied = self.about_to_apply(index);
-        let (response, reply) = match self.machine.apply(&command, unknown, &applied.context()) {
-            Ok(response) => {
-                let response = Bytes::from(response);
-                (response.clone(), Reply::Done(response))
-            }
-            Err(ApplyError::BadResponse(error)) => (Bytes::new(), Reply::BadResponse(error)),
-            Err(ApplyError::Misfit(misfit)) => {
-                return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
-            }
-            Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
-        };
-        self.answered(index, stamp, Some(&response));
+        let (response, reply) =
+            match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format) {
+                Ok(Response { bytes, digest }) => {
+                    match digest {
+                        Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
+                        None => self.add_to_hash(index, &bytes),
+                    }
+                    let response = Bytes::from(bytes);
+                    (response.clone(), Reply::Done(response))
+                }
+                Err(ApplyError::BadResponse(error)) => {
+                    self.add_to_hash(index, &[]);
+                    (Bytes::new(), Reply::BadResponse(error))
+                }
+                Err(ApplyError::Misfit(misfit)) => {
+                    return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
+                }
+                Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
+            };
         self.forget_spent();
         Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
     }
@@ -298,11 +325,6 @@ impl State {
             response: Bytes::new(),
             is_timer: false,
         }
-    }
-
-    fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
-        self.add_to_hash(index, response.map_or(SKIPPED, |response| &response[..]));
-        self.sessions.keep(stamp, response);
     }
 
     fn add_to_hash(&mut self, index: Index, bytes: &[u8]) {
@@ -349,14 +371,22 @@ impl State {
         write_pair(out, "hash", &self.hash)?;
         write_pair(out, "sessions", &self.sessions)?;
         write_named(out, if version == 1 { "machine" } else { "state" }).map_err(disk_error)?;
+        out.write_all(&self.encode_machine().map_err(io::Error::other)?)?;
+        out.flush()
+    }
+
+    fn encode_machine(&self) -> Result<Vec<u8>, Unreadable> {
         // The state of a new cluster is never decoded: a start takes the type's default.
         if self.version().is_none() || crate::mutant!("machine-snapshot-unread") {
-            self.machine.write_to(out).map_err(disk_error)?;
-        } else {
-            let encoded = self.machine.encode_readable(unknown_fields(self.format));
-            out.write_all(&encoded.map_err(|misfit| io::Error::other(Unreadable(misfit)))?)?;
+            return self.machine.encode().map_err(Unreadable::ByType);
         }
-        out.flush()
+        let encoded = self.machine.encode_intact().map_err(Unreadable::ByType)?;
+        if self.format < FORMAT_4
+            && let Some(part) = needs_format_4(&encoded)
+        {
+            return Err(Unreadable::ByOldRelease(part));
+        }
+        Ok(encoded)
     }
 
     /// Decodes a snapshot.

@@ -9,9 +9,14 @@ use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use super::encoding::{
-    Misfit, UnknownFields, decode, decode_whole, difference, encode, encode_readable, parse,
+    Misfit, Purpose, UnknownFields, decode, decode_whole, difference, digest, encode, encode_intact,
+    encode_plain, parse,
 };
+use super::wire::FORMAT_4;
 use super::{Context, Machine};
 
 /// The version before the type `M`, and how to convert it: see [`Machine::previous`].
@@ -34,7 +39,7 @@ impl<M: Machine> Previous<M> {
         const { assert!(Old::VERSION < M::VERSION, "`VERSION` must be higher than that of the previous type") };
         let conversion = Conversion {
             state: Box::new(move |old| Instance(Box::new(state(old.into_machine())))),
-            response: Box::new(move |old| encode(&response(decode(old)?))),
+            response: Box::new(move |old| encode_intact(&response(decode(old)?))),
         };
         Self { versions: Versions::of::<Old>(), conversion, next: PhantomData }
     }
@@ -54,6 +59,7 @@ pub struct Version {
     initial: fn() -> Instance,
     load: fn(&[u8], UnknownFields) -> Result<Instance, Misfit>,
     reencode_command: fn(&[u8], UnknownFields) -> Result<Vec<u8>, Misfit>,
+    digest_command: fn(&[u8]) -> Result<u64, String>,
     /// From the version before; `None` for the oldest.
     conversion: Option<Conversion>,
 }
@@ -120,6 +126,7 @@ impl Versions {
                 };
                 encode(&command).map_err(Misfit::Unreadable)
             },
+            digest_command: |command| digest(&decode::<M::Command>(command)?, Purpose::Comparison),
             conversion,
         };
         Self { earlier, newest, skips_panics: M::SKIPS_PANICS }
@@ -193,9 +200,10 @@ impl Versions {
             (version.reencode_command)(command, UnknownFields::Warn).map_err(|error| error.to_string())
         };
         let mut old = read(self.get(to)?, command)?;
-        if let Some(field) = difference(command, &read(&self.newest, &old)?)
-            && !crate::mutant!("machine-field-dropped")
-        {
+        let again = read(&self.newest, &old)?;
+        let is_same = (self.newest.digest_command)(command)? == (self.newest.digest_command)(&again)?;
+        if !is_same && !crate::mutant!("machine-field-dropped") {
+            let field = difference(command, &again).unwrap_or_default();
             return Err(format!("it would lose {}", if field.is_empty() { "its value" } else { &field }));
         }
         old.extend(parse(command).map_or(&[][..], |(_, rest)| rest));
@@ -211,8 +219,24 @@ pub enum ApplyError {
     Misfit(Misfit),
     /// `apply` panicked with this message. The state may be changed in part.
     Panicked(String),
-    /// It was applied, but its response cannot be encoded.
+    /// It was applied, but its response cannot be encoded intact.
     BadResponse(String),
+}
+
+/// An encoded response.
+pub(super) struct Response {
+    pub(super) bytes: Vec<u8>,
+    /// What members compare from format 4 on. Before that, they compare the bytes.
+    pub(super) digest: Option<u64>,
+}
+
+impl Response {
+    fn of<T: Serialize + DeserializeOwned>(response: &T, format: u8) -> Result<Self, String> {
+        if format < FORMAT_4 {
+            return Ok(Self { bytes: encode_plain(response)?, digest: None });
+        }
+        Ok(Self { bytes: encode_intact(response)?, digest: Some(digest(response, Purpose::Comparison)?) })
+    }
 }
 
 /// A state of any version.
@@ -223,14 +247,16 @@ trait AnyMachine: Any + Send + Sync {
     fn duplicate(&self) -> Instance;
     fn deadline(&self) -> Option<Duration>;
     fn fire(&mut self, context: &Context);
-    fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error>;
-    fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit>;
+    fn encode(&self) -> Result<Vec<u8>, String>;
+    fn encode_intact(&self) -> Result<Vec<u8>, String>;
+    fn digest(&self) -> Result<u64, String>;
     fn run(
         &mut self,
         command: &[u8],
         unknown: UnknownFields,
         context: &Context,
-    ) -> Result<Vec<u8>, ApplyError>;
+        format: u8,
+    ) -> Result<Response, ApplyError>;
 }
 
 impl<M: Machine> AnyMachine for M {
@@ -250,12 +276,16 @@ impl<M: Machine> AnyMachine for M {
         self.on_deadline(context);
     }
 
-    fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
-        rmp_serde::encode::write_named(out, self)
+    fn encode(&self) -> Result<Vec<u8>, String> {
+        encode(self)
     }
 
-    fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit> {
-        encode_readable(self, unknown)
+    fn encode_intact(&self) -> Result<Vec<u8>, String> {
+        encode_intact(self)
+    }
+
+    fn digest(&self) -> Result<u64, String> {
+        digest(self, Purpose::Comparison)
     }
 
     fn run(
@@ -263,10 +293,11 @@ impl<M: Machine> AnyMachine for M {
         command: &[u8],
         unknown: UnknownFields,
         context: &Context,
-    ) -> Result<Vec<u8>, ApplyError> {
+        format: u8,
+    ) -> Result<Response, ApplyError> {
         let command = decode_whole(command, unknown).map_err(ApplyError::Misfit)?;
         let response = catch(|| self.apply(command, context)).map_err(ApplyError::Panicked)?;
-        encode(&response).map_err(ApplyError::BadResponse)
+        catch_serde(|| Response::of(&response, format)).map_err(ApplyError::BadResponse)
     }
 }
 
@@ -306,13 +337,22 @@ impl Instance {
     /// # Errors
     /// The type refuses, or `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
-        self.0.write_to(out)
+        let bytes = self.0.encode().map_err(rmp_serde::encode::Error::Syntax)?;
+        out.write_all(&bytes).map_err(|error| rmp_serde::encode::Error::Syntax(error.to_string()))
     }
 
-    /// Encodes the state, and makes sure that its type can read it again.
-    pub(super) fn encode_readable(&self, unknown: UnknownFields) -> Result<Vec<u8>, Misfit> {
-        catch(|| self.0.encode_readable(unknown))
-            .map_err(|panic| Misfit::Unreadable(format!("its code panicked: {panic}")))?
+    pub(super) fn encode(&self) -> Result<Vec<u8>, String> {
+        self.0.encode()
+    }
+
+    /// Encodes the state, and makes sure that its type reads the same one again.
+    pub(super) fn encode_intact(&self) -> Result<Vec<u8>, String> {
+        catch_serde(|| self.0.encode_intact())
+    }
+
+    /// A number that is the same for equal states.
+    pub(super) fn digest(&self) -> Result<u64, String> {
+        catch_serde(|| self.0.digest())
     }
 
     /// Applies an encoded command, and returns the encoded response.
@@ -325,7 +365,18 @@ impl Instance {
         unknown: UnknownFields,
         context: &Context,
     ) -> Result<Vec<u8>, ApplyError> {
-        self.0.run(command, unknown, context)
+        self.0.run(command, unknown, context, FORMAT_4).map(|response| response.bytes)
+    }
+
+    /// The same for a state of any format.
+    pub(super) fn apply_in_format(
+        &mut self,
+        command: &[u8],
+        unknown: UnknownFields,
+        context: &Context,
+        format: u8,
+    ) -> Result<Response, ApplyError> {
+        self.0.run(command, unknown, context, format)
     }
 
     /// Its [next deadline](Machine::next_deadline), rounded up to milliseconds.
@@ -345,6 +396,11 @@ impl Instance {
     pub fn on_deadline(&mut self, context: &Context) -> Result<(), String> {
         catch(|| self.0.fire(context))
     }
+}
+
+/// Runs the user's `Serialize` or `Deserialize`.
+fn catch_serde<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    catch(run).map_err(|panic| format!("its code panicked: {panic}"))?
 }
 
 /// Runs the user's code. The error is the message of its panic.

@@ -40,6 +40,8 @@ pub(super) enum Request<'a> {
     Version,
     /// Answer with the newest format that the program reads.
     Format,
+    /// Answer with the digest of the [sample](Content::Sample) at this entry.
+    Digest(Index),
 }
 
 impl<'a> Request<'a> {
@@ -116,6 +118,10 @@ pub(super) enum Content<'a> {
     Body(Body<'a>),
     /// Advances the time, and calls the type if its deadline has come and the state has this version.
     Timer { version: u32 },
+    /// Each member keeps its state as it is here, to [compare](super::calls::compare) it.
+    Sample,
+    /// A quorum has this digest for a sample. A member that has another one stops.
+    Verdict { sample: Index, digest: u32 },
 }
 
 impl<'a> Content<'a> {
@@ -201,7 +207,9 @@ mod tests {
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        check_before("machine-2-requests", &["Format"], |request: Request<'_>| pack(&request).unwrap());
+        check_before("machine-2-requests", &["Format", "Digest"], |request: Request<'_>| {
+            pack(&request).unwrap()
+        });
         check::<Request<'_>>("machine-4-requests");
         check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {
             let entry = pack_format_4(time_ms, calendar_ms, &content).unwrap();

@@ -14,6 +14,7 @@ use super::Calls;
 use super::survey::{SURVEY_PAUSE, survey};
 use crate::clock::{sleep, unix_ms};
 use crate::core::{NodeId, Reason, Term};
+use crate::machine::encoding::needs_format_4;
 use crate::machine::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
 
 /// Why the leader writes an older format.
@@ -43,12 +44,27 @@ fn permission(calls: &Calls) -> Option<Result<(), Obstacle>> {
 /// On the leader: encodes an entry in the newest format that all members read, and stamps it with the time.
 pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason> {
     let time_ms = calls.stamp_time();
-    match (permission(calls), content) {
-        (Some(Ok(())), _) => pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content),
+    let permission = permission(calls);
+    if permission == Some(Ok(())) {
+        return pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content);
+    }
+    let refuse = |what: &str| match permission {
+        Some(Err(obstacle)) => {
+            Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
+        }
         // The caller tries again.
-        (None, _) if calls.shared.version().is_none() => Err(Reason::NotEstablished),
-        (_, Content::Body(body)) => pack_entry(time_ms, body),
-        (_, Content::Timer { version }) => pack_timer(time_ms, *version),
+        _ => Reason::NotEstablished,
+    };
+    if permission.is_none() && calls.shared.version().is_none() {
+        return Err(Reason::NotEstablished);
+    }
+    if let Some(part) = content.command().and_then(|(_, command)| needs_format_4(command)) {
+        return Err(refuse(&part));
+    }
+    match content {
+        Content::Body(body) => pack_entry(time_ms, body),
+        Content::Timer { version } => pack_timer(time_ms, *version),
+        Content::Sample | Content::Verdict { .. } => Err(refuse("comparing the states")),
     }
 }
 

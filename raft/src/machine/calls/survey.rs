@@ -13,15 +13,15 @@ use crate::machine::wire::{Reply, Request};
 /// The pause between two surveys.
 pub(in crate::machine) const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The newest version or format of each member; `None` for one that does not answer.
-type Survey = BTreeMap<NodeId, Option<u32>>;
+/// The answer of each member; `None` for one that gives none.
+pub(super) type Survey = BTreeMap<NodeId, Option<u32>>;
 
 /// The newest version that a member's program has; `None` if it does not answer in time.
 pub(in crate::machine) async fn version_of(calls: &Calls, member: NodeId, within: Duration) -> Option<u32> {
-    newest_of(calls, member, within, Request::Version).await
+    ask_number(calls, member, within, Request::Version).await
 }
 
-async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
+async fn ask_number(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
     match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
         Ok(Reply::Done(number)) => decode(&number).ok(),
         // Its release is older than the question.
@@ -30,16 +30,16 @@ async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Re
     }
 }
 
-/// Asks all members at once for their newest version or format.
+/// Asks all members at once for a number, such as their newest version.
 pub(in crate::machine) async fn survey(
     calls: &Arc<Calls>,
     within: Duration,
-    question: fn() -> Request<'static>,
+    question: impl Fn() -> Request<'static>,
 ) -> Survey {
     let members = calls.raft.membership().borrow().configuration.members();
     let ask = |member| {
-        let calls = Arc::clone(calls);
-        (member, tokio::spawn(async move { newest_of(&calls, member, within, question()).await }))
+        let (calls, question) = (Arc::clone(calls), question());
+        (member, tokio::spawn(async move { ask_number(&calls, member, within, question).await }))
     };
     let mut survey = Survey::new();
     for (member, answer) in members.into_iter().map(ask).collect::<Vec<_>>() {

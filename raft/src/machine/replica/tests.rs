@@ -253,6 +253,41 @@ fn the_calendar_time_never_goes_back_also_after_a_snapshot() {
     assert_eq!(replies, [shows(500), shows(500), shows(501)]);
 }
 
+/// Answers with a nested option, and keeps it.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Limit {
+    limit: Option<Option<u8>>,
+}
+
+impl Machine for Limit {
+    type Command = ();
+    type Response = Option<Option<u8>>;
+
+    fn apply(&mut self, (): (), _: &Context) -> Self::Response {
+        self.limit = Some(None);
+        self.limit
+    }
+}
+
+#[test]
+fn nested_options_are_written_only_in_format_4() {
+    let command = encode(&()).unwrap();
+    let body = |index| Body::call(1, stamp(index), &command);
+    let mut replica = opened::<Limit>();
+    let nil = Reply::Done(Bytes::from_static(b"\xc0"));
+    assert_eq!(replica.apply(&[entry(2, 0, &body(2))]).unwrap(), [nil], "as a member on 0.3.0 answers");
+    let refusal = replica.begin_snapshot().run(&mut Vec::new()).unwrap_err();
+    assert!(
+        refusal.source.kind() == ErrorKind::WouldBlock && refusal.to_string().contains("at `limit`"),
+        "{refusal}"
+    );
+
+    let intact = Reply::Done(encode(&Some(None::<u8>)).unwrap().into());
+    assert_eq!(replica.apply(&[entry_4(3, 0, 0, &Content::Body(body(3)))]).unwrap(), [intact]);
+    let copy = install::<Limit>(&snapshot(&mut replica), 3).unwrap();
+    assert_eq!(copy.shared.live().state.machine.downcast::<Limit>().unwrap().limit, Some(None));
+}
+
 /// A command sets the deadline, in milliseconds. The timer clears it, unless it is 7, and panics at 13.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Alarm {

@@ -1,0 +1,237 @@
+//! Extends MessagePack by nested options, which it cannot express: `None`, `Some(None)` and `Some(())` are all nil.
+//!
+//! A nil directly inside of `Some` is written as an extension value whose one byte counts the `Some`. An encoding with such a value begins
+//! with a byte that MessagePack never uses, so earlier releases refuse it, and no old data is mistaken for it. All other values are
+//! plain MessagePack.
+//!
+//! `rmp_serde` cannot be taught the extension, so [`Reader`] decodes these values from a tree.
+
+use rmpv::Value;
+use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer, MapDeserializer, SeqDeserializer};
+use serde::de::{Deserializer, IntoDeserializer, Visitor};
+
+use super::digest::NilInSome;
+use super::path::{PathError, key_name};
+
+/// The first byte of an encoding with nested options.
+pub(super) const PREFIX: u8 = 0xc1;
+/// The type of the extension value.
+const SOME: i8 = 0x53;
+
+/// Turns a plain encoding into one with nested options.
+pub(super) fn extend(mut plain: &[u8], mut nils_in_some: &[NilInSome]) -> Result<Vec<u8>, PathError> {
+    let mut tree = rmpv::decode::read_value(&mut plain).map_err(PathError::new)?;
+    replace_nils(&mut tree, &mut 0, &mut nils_in_some);
+    let mut bytes = vec![PREFIX];
+    rmpv::encode::write_value(&mut bytes, &tree).map_err(PathError::new)?;
+    Ok(bytes)
+}
+
+fn replace_nils(value: &mut Value, nils: &mut u64, left: &mut &[NilInSome]) {
+    match value {
+        Value::Nil => {
+            if let [next, rest @ ..] = left
+                && next.nils_before == *nils
+            {
+                *value = Value::Ext(SOME, vec![next.somes]);
+                *left = rest;
+            }
+            *nils += 1;
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| replace_nils(item, nils, left)),
+        Value::Map(entries) => {
+            for (key, value) in entries {
+                replace_nils(key, nils, left);
+                replace_nils(value, nils, left);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Fails at the first nested option.
+pub(super) fn refuse(value: &Value) -> Result<(), PathError> {
+    match value {
+        Value::Ext(SOME, _) => Err(PathError::new("a `None` or `()` inside of `Some`")),
+        Value::Array(items) => {
+            items.iter().enumerate().try_for_each(|(at, item)| refuse(item).map_err(|error| error.inside(at)))
+        }
+        Value::Map(entries) => entries.iter().try_for_each(|(key, value)| {
+            refuse(key)?;
+            refuse(value).map_err(|error| error.inside(key_name(key)))
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Decodes a value as `rmp_serde` does, and also nested options. Its errors have a path.
+#[derive(Clone, Copy)]
+pub(super) struct Reader<'de> {
+    value: &'de Value,
+    /// How many of the `Some` around a nil were visited already.
+    somes_read: u8,
+    place: Place<'de>,
+}
+
+/// Where a value is in its parent.
+#[derive(Clone, Copy)]
+enum Place<'de> {
+    Same,
+    Position(usize),
+    Key(&'de Value),
+}
+
+impl<'de> Reader<'de> {
+    pub(super) const fn new(value: &'de Value) -> Self {
+        Self { value, somes_read: 0, place: Place::Same }
+    }
+
+    /// For a nil, how many `Some` are still around it.
+    fn somes_left(self) -> Option<u8> {
+        match self.value {
+            Value::Nil => Some(0),
+            Value::Ext(SOME, somes) if somes.len() == 1 => somes[0].checked_sub(self.somes_read),
+            _ => None,
+        }
+    }
+
+    /// The content of `Some`.
+    fn in_some(self) -> Self {
+        Self { somes_read: self.somes_read.saturating_add(1), place: Place::Same, ..self }
+    }
+
+    fn locate(self, error: PathError) -> PathError {
+        match self.place {
+            Place::Same => error,
+            Place::Position(position) => error.inside(position),
+            Place::Key(key) => error.inside(key_name(key)),
+        }
+    }
+
+    /// The bits of an `i128` or `u128`.
+    fn wide_integer(self) -> Option<[u8; 16]> {
+        let Value::Binary(bytes) = self.value else { return None };
+        bytes.as_slice().try_into().ok()
+    }
+}
+
+fn elements(items: &[Value]) -> SeqDeserializer<impl Iterator<Item = Reader<'_>>, PathError> {
+    let element = |(at, item)| Reader { place: Place::Position(at), ..Reader::new(item) };
+    SeqDeserializer::new(items.iter().enumerate().map(element))
+}
+
+fn entries(
+    entries: &[(Value, Value)],
+) -> MapDeserializer<'_, impl Iterator<Item = (Reader<'_>, Reader<'_>)>, PathError> {
+    MapDeserializer::new(
+        entries
+            .iter()
+            .map(|(key, value)| (Reader::new(key), Reader { place: Place::Key(key), ..Reader::new(value) })),
+    )
+}
+
+impl<'de> IntoDeserializer<'de, PathError> for Reader<'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+impl<'de> Deserializer<'de> for Reader<'de> {
+    type Error = PathError;
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
+        let result = match self.value {
+            Value::Nil | Value::Ext(..) => match self.somes_left() {
+                Some(0) => visitor.visit_unit(),
+                Some(_) => visitor.visit_some(self.in_some()),
+                None => Err(PathError::new("an extension type of MessagePack")),
+            },
+            Value::Boolean(value) => visitor.visit_bool(*value),
+            Value::Integer(value) => match value.as_u64() {
+                Some(value) => visitor.visit_u64(value),
+                None => visitor.visit_i64(value.as_i64().unwrap_or_default()),
+            },
+            Value::F32(value) => visitor.visit_f32(*value),
+            Value::F64(value) => visitor.visit_f64(*value),
+            Value::String(text) => match text.as_str() {
+                Some(text) => visitor.visit_borrowed_str(text),
+                None => visitor.visit_borrowed_bytes(text.as_bytes()),
+            },
+            Value::Binary(bytes) => visitor.visit_borrowed_bytes(bytes),
+            Value::Array(items) => elements(items).deserialize_any(visitor),
+            Value::Map(pairs) => entries(pairs).deserialize_any(visitor),
+        };
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(self.locate(error)),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
+        let result = match self.somes_left() {
+            Some(0) => visitor.visit_none(),
+            _ => visitor.visit_some(self.in_some()),
+        };
+        result.map_err(|error| self.locate(error))
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, PathError> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, PathError> {
+        match self.value {
+            Value::Array(items) if items.is_empty() => visitor.visit_unit(),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, PathError> {
+        let result = match (self.value, self.value.as_str()) {
+            (_, Some(variant)) => visitor.visit_enum(BorrowedStrDeserializer::new(variant)),
+            (Value::Map(pairs), _) if pairs.len() == 1 => {
+                visitor.visit_enum(MapAccessDeserializer::new(entries(pairs)))
+            }
+            _ => Err(PathError::new("expected a variant of an enum")),
+        };
+        result.map_err(|error| self.locate(error))
+    }
+
+    fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
+        match self.wide_integer() {
+            Some(bits) => visitor.visit_i128(i128::from_be_bytes(bits)),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
+        match self.wide_integer() {
+            Some(bits) => visitor.visit_u128(u128::from_be_bytes(bits)),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit seq tuple tuple_struct map struct
+        identifier ignored_any
+    }
+}

@@ -1,0 +1,262 @@
+//! Every shape of serde's data model arrives as it was sent, or is refused with its path. Members that differ are found.
+#![expect(clippy::disallowed_types, reason = "a user's type may have hash maps")]
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::AtomicU64;
+
+use bytes::Bytes;
+use proptest::collection::{btree_map, hash_map, hash_set, vec};
+use proptest::option::of as maybe;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+use raft::clock::{RealClock, sleep};
+use raft::machine::Previous;
+
+use super::*;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Unit;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Newtype(Option<()>);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Pair(Unit, Option<Newtype>);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Tagged {
+    Inner { inner: Option<Option<Box<Shape>>> },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Small(u8),
+    /// Below 256, it is read as `Small`.
+    Large(u64),
+    Patch {
+        name: Option<Option<String>>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Flat {
+    #[serde(flatten)]
+    rest: BTreeMap<String, Option<Option<bool>>>,
+    /// If it is empty, it cannot be read.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    tag: String,
+}
+
+/// All 29 types of the data model, and the attributes for which serde buffers a value.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Shape {
+    UnitVariant,
+    Signed(i8, i16, i32, i64),
+    Unsigned(u8, u16, u32, u64),
+    /// serde cannot buffer these.
+    Wide(i128, u128),
+    Scalars {
+        floats: (f32, f64),
+        flag: bool,
+        letter: char,
+        text: String,
+        bytes: Bytes,
+    },
+    Structs(Pair),
+    Options(Option<Option<Option<Box<Shape>>>>),
+    List(Vec<Shape>),
+    Set(HashSet<Option<Option<u8>>>),
+    Map(HashMap<Option<Option<u8>>, Shape>),
+    Tagged(Tagged),
+    Untagged(Untagged),
+    Flat(Flat),
+}
+
+fn shapes() -> impl Strategy<Value = Shape> {
+    let small = || maybe(maybe(0..9_u8));
+    let leaf = prop_oneof![
+        Just(Shape::UnitVariant),
+        any::<(i8, i16, i32, i64)>().prop_map(|(a, b, c, d)| Shape::Signed(a, b, c, d)),
+        any::<(u8, u16, u32, u64)>().prop_map(|(a, b, c, d)| Shape::Unsigned(a, b, c, d)),
+        any::<(i128, u128)>().prop_map(|(a, b)| Shape::Wide(a, b)),
+        any::<((f32, f64), bool, char, String)>().prop_map(|(floats, flag, letter, text)| {
+            Shape::Scalars { floats, flag, letter, bytes: text.clone().into(), text }
+        }),
+        maybe(maybe(Just(()))).prop_map(|unit| Shape::Structs(Pair(Unit, unit.map(Newtype)))),
+        hash_set(small(), 0..4).prop_map(Shape::Set),
+        (0..512_u64).prop_map(|number| Shape::Untagged(Untagged::Large(number))),
+        maybe(maybe("a?")).prop_map(|name| Shape::Untagged(Untagged::Patch { name })),
+        (btree_map("[a-c]", maybe(maybe(any::<bool>())), 0..3), "t{0,3}")
+            .prop_map(|(rest, tag)| Shape::Flat(Flat { rest, tag })),
+    ];
+    leaf.prop_recursive(3, 12, 3, move |inner| {
+        let nested = || maybe(maybe(inner.clone().prop_map(Box::new)));
+        prop_oneof![
+            maybe(nested()).prop_map(Shape::Options),
+            nested().prop_map(|inner| Shape::Tagged(Tagged::Inner { inner })),
+            vec(inner.clone(), 0..3).prop_map(Shape::List),
+            hash_map(small(), inner.clone(), 0..3).prop_map(Shape::Map),
+        ]
+    })
+}
+
+impl Shape {
+    /// Whether no self-describing encoding can carry it.
+    fn is_lossy(&self, is_buffered: bool) -> bool {
+        match self {
+            Self::Wide(..) => is_buffered,
+            Self::Untagged(Untagged::Large(number)) => *number < 256,
+            Self::Flat(flat) => flat.tag.is_empty(),
+            Self::Options(Some(Some(Some(inner)))) => inner.is_lossy(is_buffered),
+            Self::Tagged(Tagged::Inner { inner: Some(Some(inner)) }) => inner.is_lossy(true),
+            Self::List(items) => items.iter().any(|item| item.is_lossy(is_buffered)),
+            Self::Map(entries) => entries.values().any(|value| value.is_lossy(is_buffered)),
+            _ => false,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Keep(Shape),
+    /// Keeps a value that no command can carry.
+    KeepLossy,
+    /// Keeps a number that differs on one member.
+    KeepLocal,
+}
+
+/// Keeps each value, and answers with it.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Shelf<const VERSION: u32> {
+    shapes: Vec<Shape>,
+}
+
+/// How often [`Command::KeepLocal`] was applied in this process.
+static LOCAL_CALLS: AtomicU64 = AtomicU64::new(0);
+
+impl<const VERSION: u32> Shelf<VERSION> {
+    fn keep(&mut self, command: Command) -> Shape {
+        let shape = match command {
+            Command::Keep(shape) => shape,
+            Command::KeepLossy => Shape::List(vec![Shape::Untagged(Untagged::Large(1))]),
+            Command::KeepLocal => {
+                let is_third = LOCAL_CALLS.fetch_add(1, Ordering::Relaxed) == 2;
+                self.shapes.push(Shape::Unsigned(is_third.into(), 0, 0, 0));
+                return Shape::UnitVariant;
+            }
+        };
+        self.shapes.push(shape.clone());
+        shape
+    }
+}
+
+impl Machine for Shelf<1> {
+    type Command = Command;
+    type Response = Shape;
+
+    fn apply(&mut self, command: Command, _: &Context) -> Shape {
+        self.keep(command)
+    }
+}
+
+impl Machine for Shelf<2> {
+    type Command = Command;
+    type Response = Shape;
+    const VERSION: u32 = 2;
+
+    fn previous() -> Option<Previous<Self>> {
+        Some(Previous::new(|old: Shelf<1>| Self { shapes: old.shapes }, |response| response))
+    }
+
+    fn apply(&mut self, command: Command, _: &Context) -> Shape {
+        self.keep(command)
+    }
+}
+
+/// Sends drawn values, and adds those that arrive to `kept`.
+async fn send<M: Machine<Command = Command, Response = Shape>>(
+    node: &Node<M>,
+    runner: &mut TestRunner,
+    kept: &mut Vec<Shape>,
+) {
+    for _ in 0..100 {
+        let shape = shapes().new_tree(runner).unwrap().current();
+        match node.call(Command::Keep(shape.clone())).await {
+            Ok(response) => {
+                assert_eq!(response, shape);
+                kept.push(shape);
+            }
+            Err(RequestError::NotDone(Reason::Encoding(why))) => {
+                assert!(shape.is_lossy(false) && why.contains(" at `Keep"), "{shape:?}: {why}");
+            }
+            Err(error) => panic!("{shape:?}: {error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_shape_survives_a_call_a_snapshot_an_upgrade_and_a_backup_or_is_refused() {
+    let (cluster, mut runner, mut kept) = (Cluster::of::<2>(), TestRunner::deterministic(), Vec::new());
+    let options = |id| {
+        let mut options = cluster.options(id);
+        options.raft.snapshot_entries = 60;
+        options
+    };
+    let (one, two) =
+        tokio::try_join!(Node::<Shelf<1>>::start(options(1)), Node::<Shelf<1>>::start(options(2))).unwrap();
+    send(&one, &mut runner, &mut kept).await;
+    two.read(|_| ()).await.unwrap();
+    two.raft().snapshot().await.unwrap();
+    two.shutdown().await;
+
+    // Its commands and responses are translated.
+    let two = Node::<Shelf<2>>::start(options(2)).await.unwrap();
+    send(&two, &mut runner, &mut kept).await;
+    one.shutdown().await;
+    let one = Node::<Shelf<2>>::start(options(1)).await.unwrap();
+    while one.version().await.unwrap() < 2 {
+        sleep(&RealClock, Duration::from_millis(20)).await;
+    }
+    send(&one, &mut runner, &mut kept).await;
+    assert_eq!(two.read(|shelf| shelf.shapes.clone()).await.unwrap(), kept);
+    assert!((200..300).contains(&kept.len()), "most values arrive, and some are refused");
+
+    let (restored, backup) = (Cluster::of::<1>(), cluster.dir.path().join("backup"));
+    two.backup(&backup).await.unwrap();
+    Node::<Shelf<2>>::restore(&backup, restored.dir.path().join("1")).unwrap();
+    let node = Node::<Shelf<2>>::start(restored.options(1)).await.unwrap();
+    assert_eq!(node.read(|shelf| shelf.shapes.clone()).await.unwrap(), kept);
+
+    let error = node.call(Command::KeepLossy).await.unwrap_err().to_string();
+    assert!(error.contains("another value after decoding at `List.0.Untagged`"), "{error}");
+    let error = node.backup(&backup).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("at `shapes.{}.List.0.Untagged`", kept.len())), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "ci tier"]
+async fn a_member_stops_for_another_state_but_not_for_another_order_in_a_map() {
+    let cluster = Cluster::new();
+    let start = |id| Node::<Shelf<1>>::start(cluster.options(id));
+    let nodes: [_; 3] = tokio::try_join!(start(1), start(2), start(3)).unwrap().into();
+    let map = (0..50).map(|key| (Some(Some(key)), Shape::Set((0..key).map(|it| Some(Some(it))).collect())));
+    nodes[0].call(Command::Keep(Shape::Map(map.collect()))).await.unwrap();
+    nodes[0].call(Command::KeepLocal).await.unwrap();
+
+    let first_to_stop = async {
+        tokio::select! {
+            biased;
+            reason = nodes[0].stopped() => (0, reason),
+            reason = nodes[1].stopped() => (1, reason),
+            reason = nodes[2].stopped() => (2, reason),
+        }
+    };
+    let stopped = raft::clock::timeout(&RealClock, Duration::from_secs(60), first_to_stop).await;
+    let (at, reason) = stopped.expect("the difference is not noticed");
+    assert!(reason.to_string().contains("this member's state at"), "{reason}");
+    assert_eq!(nodes[at].read_local(|_, shelf| shelf.shapes[1].clone()), Shape::Unsigned(1, 0, 0, 0));
+    nodes[(at + 1) % 3].call(Command::Keep(Shape::UnitVariant)).await.unwrap();
+}
