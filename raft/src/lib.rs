@@ -49,8 +49,8 @@
 //! | type | what you do with it |
 //! |---|---|
 //! | [`Machine`] | Implement it: the state, its commands and its [timers](machine::Machine::on_deadline). |
-//! | [`Context`] | Take the index, the time and random numbers from it. They are the same on every member. |
-//! | [`Node`] | [Call](machine::Node::call) and [read](machine::Node::read), [work while it leads](machine::Node::while_leading), [choose the leader](machine::Node::set_priority), [explain elections](machine::Node::why), [back up](machine::Node::backup), and [recover](machine::Node::recover) from a lost majority. |
+//! | [`Context`] | Take the index, the time, the date and random numbers from it. They are the same on every member. |
+//! | [`Node`] | [Call](machine::Node::call), also [with a client's idempotency key](machine::Node::call_with_key), and [read](machine::Node::read), [work while it leads](machine::Node::while_leading), [choose the leader](machine::Node::set_priority), [explain elections](machine::Node::why), [back up](machine::Node::backup), and [recover](machine::Node::recover) from a lost majority. |
 //! | [`Options`] | Start members with fixed ids, and change them yourself. |
 //! | [`Healing`] | Or start them with names: a member that has lost its disk then comes back by itself. |
 //!

@@ -219,7 +219,7 @@ impl Calls {
 
     /// Sends a request to the leader until there is a reply. Afterwards, `sent` says whether an attempt without a reply
     /// may have been applied, or may still be.
-    async fn deliver<'a>(
+    pub(super) async fn deliver<'a>(
         &self,
         request: impl Fn() -> Request<'a>,
         sent: &AtomicBool,
@@ -285,6 +285,7 @@ impl Calls {
     async fn perform(&self, request: Request<'_>) -> Result<Reply, RequestError> {
         let changed = match request {
             Request::Append(body) => return self.append(Content::Body(body)).await,
+            Request::AppendKeyed(call) => return self.append(Content::Keyed(call)).await,
             Request::Version => return number_reply(self.shared.versions.newest().number()),
             Request::Format => return number_reply(FORMAT_4.into()),
             Request::Digest(sample) => {
@@ -465,7 +466,7 @@ fn number_reply(number: u32) -> Result<Reply, RequestError> {
     Ok(Reply::Done(encode(&number).map_err(Reason::Encoding)?.into()))
 }
 
-fn other_version(what: &str, error: &postcard::Error) -> Reason {
+pub(super) fn other_version(what: &str, error: &postcard::Error) -> Reason {
     Reason::Encoding(format!(
         "a member cannot read the {what} of another one ({error}); update the older program"
     ))

@@ -1,7 +1,8 @@
 //! Replicates a plain Rust type: the simple way to use this library.
 //!
 //! Implement [`Machine`] for your type, and start a [`Node`] on each member, as on the [front page](crate). [`Node::call`] works on every member, and applies a command once, however often it has to be sent. [`Node::read`] is
-//! linearizable. Both survive crashes and changes of leader.
+//! linearizable. Both survive crashes and changes of leader. [`Node::call_with_key`] extends "once" to your own clients, which may repeat a
+//! request at another member.
 //!
 //! # Limits
 //!
@@ -83,6 +84,7 @@ mod changes;
 mod context;
 mod encoding;
 mod healing;
+mod keys;
 mod life;
 mod members;
 mod metrics;
@@ -112,6 +114,7 @@ pub use changes::{Change, Changes};
 pub use context::Context;
 pub use encoding::{decode, encode};
 pub use healing::Healing;
+pub use keys::KeyError;
 pub use metrics::Metrics;
 pub use node::Node;
 pub use observer::Observer;
@@ -184,8 +187,16 @@ pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync 
     /// applies the log since the last snapshot again, and needs `panic = "unwind"`, which is the default.
     const SKIPS_PANICS: bool = false;
 
-    /// The version before this one. It can be dropped from the program once the cluster has switched, and no backup of that
-    /// version is needed any more.
+    /// For how long the cluster remembers an [idempotency key](Node::call_with_key), at least. Changing it needs no new version, and
+    /// affects only new keys.
+    const KEY_LIFETIME: Duration = Duration::from_secs(10 * 60);
+
+    /// How much memory the idempotency keys may take in each copy of the state. A key counts as its length, that of its encoded response, and
+    /// 200 bytes. Beyond it, calls with new keys are [refused](KeyError::Full).
+    const KEYS_BYTES_MAX: u64 = 64 << 20;
+
+    /// The version before this one. It can be dropped from the program once the cluster has switched, its idempotency keys have
+    /// expired, and no backup of that version is needed any more.
     #[must_use]
     fn previous() -> Option<Previous<Self>> {
         None

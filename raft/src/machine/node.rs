@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::changes::Changes;
 use super::encoding::{decode, encode_intact};
 use super::healing::Healing;
+use super::keys::KeyError;
 use super::metrics::Metrics;
 use super::observer::{Observer, Typed};
 use super::options::Options;
@@ -148,6 +149,40 @@ impl<M: Machine> Node<M> {
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
         let response = self.raw.call_checked(encode_intact(&command)).await?;
         decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
+    }
+
+    /// Applies a command once for each idempotency key, so that your own clients can repeat a request whose outcome they do not know.
+    ///
+    /// The client chooses the key, such as a UUID, and sends it again with each repetition. Any member then returns the response to the
+    /// first call, also after restarts, for at least [`Machine::KEY_LIFETIME`]. All clients share one set of keys: if they do not trust
+    /// each other, put the client's name in front of its key.
+    ///
+    /// ```
+    /// # use raft::machine::{KeyError, Node, Options};
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Sum(i64);
+    /// # impl raft::machine::Machine for Sum {
+    /// #     type Command = i64;
+    /// #     type Response = i64;
+    /// #     fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.0 += add; self.0 }
+    /// # }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let node = Node::<Sum>::start(Options::new(1, dir.path(), [(1, "127.0.0.1:0")])).await?;
+    /// assert_eq!(node.call_with_key("order-17", 5).await, Ok(5));
+    /// assert_eq!(node.call_with_key("order-17", 5).await, Ok(5));
+    /// assert_eq!(node.call_with_key("order-17", 6).await, Err(KeyError::Reused));
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`KeyError`]. While a member runs a release before 0.4.0, the call is not done, with [`Reason::Encoding`].
+    pub async fn call_with_key(&self, key: &str, command: M::Command) -> Result<M::Response, KeyError> {
+        let response = self.raw.call_checked_with_key(key, encode_intact(&command)).await?;
+        decode(&response).map_err(KeyError::NoResponse)
     }
 
     /// Reads the state. The result contains every command that had succeeded before this call, on any member

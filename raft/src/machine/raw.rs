@@ -3,16 +3,20 @@
 //! [`Node`](super::Node) is a thin layer over this, so a program compiles the node only once. The simulator uses it to run
 //! two programs in one cluster. It is not a stable interface.
 
+mod keyed;
+
 use std::borrow::Cow;
 use std::io;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use super::calls::{Calls, PAUSE, timed_out, unless};
 pub use super::encoding::{Misfit, UnknownFields};
 use super::healing::NAMING;
+use super::keys::{KEY_BYTES_MAX, KeyError};
 use super::life::Life;
 pub use super::life::{Known, Parts, WallClock};
 use super::metrics::{CallCounters, Metrics};
@@ -66,6 +70,20 @@ impl RawNode {
         self.call_checked(self.check(command)).await
     }
 
+    /// The same with an idempotency key.
+    ///
+    /// # Errors
+    /// See [`Node::call_with_key`](super::Node::call_with_key).
+    pub async fn call_with_key(&self, key: &str, command: &[u8]) -> Result<Vec<u8>, KeyError> {
+        self.call_checked_with_key(key, self.check(command)).await
+    }
+
+    /// [`Machine::KEY_LIFETIME`](super::Machine::KEY_LIFETIME) of the program.
+    #[must_use]
+    pub fn key_lifetime(&self) -> Duration {
+        Duration::from_millis(self.calls().shared.versions.key_limits.lifetime_ms)
+    }
+
     /// In the log, a command that cannot be read would stop all members.
     fn check(&self, command: &[u8]) -> Result<Vec<u8>, String> {
         let read = self.calls().shared.versions.newest().read_command(command);
@@ -83,6 +101,22 @@ impl RawNode {
             Self::call_any_version(self.life.running().await, &command, &sent).await
         };
         self.timed(&sent, pin!(call)).await
+    }
+
+    pub(super) async fn call_checked_with_key(
+        &self,
+        key: &str,
+        command: Result<Vec<u8>, String>,
+    ) -> Result<Vec<u8>, KeyError> {
+        if key.is_empty() || key.len() > KEY_BYTES_MAX {
+            return Err(KeyError::Invalid);
+        }
+        let sent = AtomicBool::new(false);
+        let call = async {
+            let command = command.map_err(Reason::Encoding)?;
+            keyed::call(self.life.running().await, key, &command, &sent).await
+        };
+        self.timed(&sent, pin!(call)).await?
     }
 
     /// Runs a call within the timeout, and counts it.

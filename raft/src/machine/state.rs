@@ -14,9 +14,10 @@ use serde::de::DeserializeOwned;
 
 use super::Context;
 use super::encoding::{UnknownFields, needs_format_4};
+use super::keys::{KeyedCall, KeyedReply, Keys};
 use super::sessions::Sessions;
 use super::versions::{ApplyError, Instance, Response, Versions};
-use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, unpack_entry};
+use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, pack, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
@@ -42,6 +43,7 @@ pub(super) struct State {
     /// The newest format among the applied entries.
     pub(super) format: u8,
     sessions: Sessions,
+    keys: Keys,
     /// A deadline for which the type was called, and that it still names. If the call was undone, also when to repeat it.
     spent: Option<(u64, Option<u64>)>,
     /// Added to positions in the log before a user sees them.
@@ -124,6 +126,7 @@ impl State {
             hash: 0,
             format: 1,
             sessions: Sessions::default(),
+            keys: Keys::default(),
             spent: None,
             index_offset: 0,
             machine: versions.oldest().initial(),
@@ -197,11 +200,13 @@ impl State {
             self.calendar_ms = calendar_ms;
         }
         self.format = self.format.max(format);
+        self.keys.expire(self.time_ms);
         let body = match content {
             Content::Body(body) => body,
             Content::Timer { version } => {
                 return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
             }
+            Content::Keyed(call) => return self.call_with_key(versions, index, entry, &call, mode),
             Content::Sample => return Ok((Reply::Nothing, Effect::Sample)),
             Content::Verdict { sample, digest } => {
                 return Ok((Reply::Nothing, Effect::Verdict { sample, digest }));
@@ -221,12 +226,8 @@ impl State {
         if let Some(reply) = self.sessions.reply(&stamp) {
             return Ok((reply, Effect::None));
         }
-        // The caller translates it again, because it must know which version answers.
-        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+        if !self.takes_commands_of(versions, version)? {
             return Ok((Reply::Nothing, Effect::None));
-        }
-        if self.version().is_none() {
-            versions.get(version).map_err(Fault::Unsupported)?;
         }
         let (reply, effect) = self.call(index, entry.slice_ref(command), unknown_fields(format), mode)?;
         let response = match &effect {
@@ -235,6 +236,40 @@ impl State {
         };
         self.sessions.keep(&stamp, response);
         Ok((reply, effect))
+    }
+
+    /// If not, the caller translates its command again, because it must know which version answers.
+    fn takes_commands_of(&self, versions: &Versions, version: u32) -> Result<bool, Fault> {
+        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+            return Ok(false);
+        }
+        if self.version().is_none() {
+            versions.get(version).map_err(Fault::Unsupported)?;
+        }
+        Ok(true)
+    }
+
+    fn call_with_key(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        entry: &Bytes,
+        call: &KeyedCall<'_>,
+        mode: Mode<'_>,
+    ) -> Result<(Reply, Effect), Fault> {
+        if let Some(reply) = self.keys.reply(call) {
+            return Ok((keyed_reply(&reply), Effect::None));
+        }
+        if !self.takes_commands_of(versions, call.version)? {
+            return Ok((Reply::Nothing, Effect::None));
+        }
+        let (reply, effect) = self.call(index, entry.slice_ref(call.command), UnknownFields::Refuse, mode)?;
+        let Reply::Done(response) = reply else {
+            self.keys.keep(call, self.time_ms, None);
+            return Ok((reply, effect));
+        };
+        let first = self.keys.keep(call, self.time_ms, Some(&response));
+        Ok((keyed_reply(&KeyedReply::First(first)), effect))
     }
 
     /// The state decides whether the deadline has come. So a second entry for the same deadline does nothing.
@@ -366,6 +401,7 @@ impl State {
         }
         if self.format >= FORMAT_4 {
             write_pair(out, "calendar_ms", &self.calendar_ms)?;
+            write_pair(out, "keys", &self.keys)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
         write_pair(out, "hash", &self.hash)?;
@@ -402,6 +438,7 @@ impl State {
                 "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
                 "calendar_ms" => state.calendar_ms = take(&mut rest)?,
+                "keys" => state.keys = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,
                 "sessions" => state.sessions = take(&mut rest)?,
                 "machine" | "state" => break,
@@ -421,6 +458,13 @@ const SKIPPED: &[u8] = b"\xc1skipped";
 
 /// The first byte of a MessagePack map, without its length.
 const MAP: u8 = 0x80;
+
+fn keyed_reply(reply: &KeyedReply) -> Reply {
+    match pack(reply) {
+        Ok(bytes) => Reply::Done(bytes.into()),
+        Err(reason) => Reply::BadResponse(reason.to_string()),
+    }
+}
 
 fn unknown_fields(format: u8) -> UnknownFields {
     if format == 1 { UnknownFields::Warn } else { UnknownFields::Refuse }

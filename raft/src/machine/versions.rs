@@ -16,6 +16,7 @@ use super::encoding::{
     Misfit, Purpose, UnknownFields, decode, decode_whole, difference, digest, encode, encode_intact,
     encode_plain, parse,
 };
+use super::keys::KeyLimits;
 use super::wire::FORMAT_4;
 use super::{Context, Machine};
 
@@ -101,6 +102,8 @@ pub struct Versions {
     newest: Version,
     /// [`Machine::SKIPS_PANICS`] of the newest.
     pub(super) skips_panics: bool,
+    /// Those of the newest.
+    pub(super) key_limits: KeyLimits,
 }
 
 impl Versions {
@@ -129,7 +132,9 @@ impl Versions {
             digest_command: |command| digest(&decode::<M::Command>(command)?, Purpose::Comparison),
             conversion,
         };
-        Self { earlier, newest, skips_panics: M::SKIPS_PANICS }
+        let lifetime_ms = u64::try_from(M::KEY_LIFETIME.as_millis()).unwrap_or(u64::MAX);
+        let key_limits = KeyLimits { lifetime_ms, bytes_max: M::KEYS_BYTES_MAX };
+        Self { earlier, newest, skips_panics: M::SKIPS_PANICS, key_limits }
     }
 
     /// The program's own type.
@@ -188,6 +193,11 @@ impl Versions {
     pub fn upgrade_response(&self, from: u32, response: &[u8]) -> Result<Vec<u8>, String> {
         let mut conversions = self.conversions(from, self.newest.number);
         conversions.try_fold(response.to_vec(), |response, conversion| (conversion.response)(&response))
+    }
+
+    /// A number that is the same for equal commands of this version.
+    pub(super) fn fingerprint(&self, version: u32, command: &[u8]) -> Result<u64, String> {
+        (self.get(version)?.digest_command)(command)
     }
 
     /// Translates a command of the newest version for version `to`. Nothing is lost if the result reads as the same command

@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::keys::KeyedCall;
 use crate::core::{Index, NodeId, Reason};
 
 /// Unlike format 1, it lets no member skip a field of a command or of the state.
@@ -42,6 +43,9 @@ pub(super) enum Request<'a> {
     Format,
     /// Answer with the digest of the [sample](Content::Sample) at this entry.
     Digest(Index),
+    /// Append this call to the log, and answer when it is applied.
+    #[serde(borrow)]
+    AppendKeyed(KeyedCall<'a>),
 }
 
 impl<'a> Request<'a> {
@@ -49,6 +53,7 @@ impl<'a> Request<'a> {
     pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
         match self {
             Self::Append(body) => body.command(),
+            Self::AppendKeyed(call) => Some((call.version, call.command)),
             _ => None,
         }
     }
@@ -122,6 +127,9 @@ pub(super) enum Content<'a> {
     Sample,
     /// A quorum has this digest for a sample. A member that has another one stops.
     Verdict { sample: Index, digest: u32 },
+    /// A call with an idempotency key.
+    #[serde(borrow)]
+    Keyed(KeyedCall<'a>),
 }
 
 impl<'a> Content<'a> {
@@ -129,6 +137,7 @@ impl<'a> Content<'a> {
     pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
         match self {
             Self::Body(body) => body.command(),
+            Self::Keyed(call) => Some((call.version, call.command)),
             _ => None,
         }
     }
@@ -184,7 +193,7 @@ pub enum Reply {
     Nothing,
     /// The session with this id is open.
     Opened(Index),
-    /// The command was applied. Contains the encoded response.
+    /// The command was applied. Contains the encoded response; for a call with a key, a reply of its own.
     Done(Bytes),
     /// The command has no response, because that cannot be encoded or `apply` panicked.
     BadResponse(String),
@@ -207,10 +216,11 @@ mod tests {
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        check_before("machine-2-requests", &["Format", "Digest"], |request: Request<'_>| {
+        check_before("machine-2-requests", &["Format", "Digest", "AppendKeyed"], |request: Request<'_>| {
             pack(&request).unwrap()
         });
         check::<Request<'_>>("machine-4-requests");
+        check::<crate::machine::keys::KeyedReply>("machine-4-replies");
         check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {
             let entry = pack_format_4(time_ms, calendar_ms, &content).unwrap();
             assert!(

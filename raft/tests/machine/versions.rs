@@ -1,7 +1,7 @@
 //! A cluster goes from one version of a type to the next.
 
 use raft::clock::{RealClock, sleep};
-use raft::machine::{Change, Previous};
+use raft::machine::{Change, KeyError, Previous};
 
 use super::*;
 
@@ -145,6 +145,23 @@ async fn the_cluster_switches_when_all_members_have_the_new_type() {
         }
     };
     assert!(one.raft().membership().borrow().configuration.is_voter(NodeId(3)), "{error}");
+}
+
+#[tokio::test]
+async fn a_key_keeps_its_command_and_response_across_a_restart_and_a_switch() {
+    let cluster = Cluster::of::<1>();
+    let old: Node<v1::Sum> = start(&cluster, 1).await;
+    for key in ["", &"k".repeat(256)] {
+        assert_eq!(old.call_with_key(key, v1::Add { amount: 1 }).await, Err(KeyError::Invalid));
+    }
+    assert_eq!(old.call_with_key("a", v1::Add { amount: 5 }).await, Ok(5));
+    assert_eq!(old.call_with_key("a", v1::Add { amount: 6 }).await, Err(KeyError::Reused));
+
+    let new: Node<Sum> = restart(&cluster, &old).await;
+    switched(&new).await;
+    assert_eq!(new.call_with_key("a", Add { amount: 5, bonus: 0 }).await, Ok((5, 0)));
+    assert_eq!(new.call_with_key("a", Add { amount: 5, bonus: 1 }).await, Err(KeyError::Reused));
+    assert_eq!(new.call_with_key("b", Add { amount: 5, bonus: 1 }).await, Ok((11, 1)));
 }
 
 #[tokio::test]

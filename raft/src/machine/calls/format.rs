@@ -64,6 +64,7 @@ pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason
     match content {
         Content::Body(body) => pack_entry(time_ms, body),
         Content::Timer { version } => pack_timer(time_ms, *version),
+        Content::Keyed(_) => Err(refuse("an idempotency key")),
         Content::Sample | Content::Verdict { .. } => Err(refuse("comparing the states")),
     }
 }

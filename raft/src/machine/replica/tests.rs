@@ -3,6 +3,7 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::core::{Configuration, NodeId, Term};
+use crate::machine::keys::{FirstCall, KeyLimits, KeyedCall, KeyedReply};
 use crate::machine::versions::Versions;
 use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_format_4, pack_timer};
 use crate::machine::{Context, Machine, Previous, encode};
@@ -286,6 +287,46 @@ fn nested_options_are_written_only_in_format_4() {
     assert_eq!(replica.apply(&[entry_4(3, 0, 0, &Content::Body(body(3)))]).unwrap(), [intact]);
     let copy = install::<Limit>(&snapshot(&mut replica), 3).unwrap();
     assert_eq!(copy.shared.live().state.machine.downcast::<Limit>().unwrap().limit, Some(None));
+}
+
+/// Adds a number under a key that lives for 10 s. There is room for two keys.
+fn add_with_key(index: u64, seconds: u64, key: &str, number: i64) -> Entry {
+    let (limits, command) = (KeyLimits { lifetime_ms: 10_000, bytes_max: 400 }, encode(&number).unwrap());
+    let call = KeyedCall { key, limits, version: 1, fingerprint: 9, command: &command };
+    entry_4(index, seconds * 1_000, 77, &Content::Keyed(call))
+}
+
+fn keyed(reply: &KeyedReply) -> Reply {
+    Reply::Done(pack(reply).unwrap().into())
+}
+
+fn first_call(response: Option<(i64, u64)>) -> Reply {
+    let response = response.map(|response| encode(&response).unwrap().into());
+    keyed(&KeyedReply::First(FirstCall { version: 1, fingerprint: 9, response }))
+}
+
+#[test]
+fn a_key_is_kept_for_its_lifetime_and_new_ones_wait_for_room() {
+    let mut replica = opened::<Sum>();
+    let entries = [add_with_key(2, 1, "a", 5), add_with_key(3, 2, "b", 6), add_with_key(4, 3, "c", 7)];
+    let expected = [first_call(Some((5, 1))), first_call(Some((11, 2))), keyed(&KeyedReply::Full)];
+    assert_eq!(replica.apply(&entries).unwrap(), expected);
+    let bytes = snapshot(&mut replica);
+    check_text("machine-4-state", &format!("{}\n", hex(&bytes)));
+
+    let mut replica = install::<Sum>(&bytes, 4).unwrap();
+    let entries = [add_with_key(5, 11, "a", 5), add_with_key(6, 11, "c", 7), add_with_key(7, 12, "c", 7)];
+    let expected = [first_call(Some((5, 1))), keyed(&KeyedReply::Full), first_call(Some((18, 12)))];
+    assert_eq!(replica.apply(&entries).unwrap(), expected);
+    assert_eq!(replica.apply(&[add_with_key(8, 13, "a", 5)]).unwrap(), [first_call(Some((23, 13)))]);
+}
+
+#[test]
+fn a_skipped_command_keeps_its_key() {
+    let mut replica = opened::<Total>();
+    let replies = replica.apply(&[add_with_key(2, 1, "a", -1), add_with_key(3, 1, "a", -1)]).unwrap();
+    assert!(matches!(&replies[0], Reply::BadResponse(why) if why.contains("skipped")), "{replies:?}");
+    assert_eq!(replies[1], first_call(None));
 }
 
 /// A command sets the deadline, in milliseconds. The timer clears it, unless it is 7, and panics at 13.

@@ -1,0 +1,73 @@
+//! The caller's part of a call with an [idempotency key](crate::machine::keys).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::RawNode;
+use crate::core::{Reason, RequestError};
+use crate::machine::calls::{Calls, other_version};
+use crate::machine::keys::{FirstCall, KeyError, KeyedCall, KeyedReply};
+use crate::machine::versions::Versions;
+use crate::machine::wire::{Reply, Request};
+
+/// Sends a command of the program's newest version until the state has answered. Returns the response in that version, or why the state
+/// gives none. Afterwards, `sent` says whether the command may have been applied, or may still be.
+pub(super) async fn call(
+    calls: &Arc<Calls>,
+    key: &str,
+    command: &[u8],
+    sent: &AtomicBool,
+) -> Result<Result<Vec<u8>, KeyError>, RequestError> {
+    let versions = &calls.shared.versions;
+    loop {
+        let (version, translated) = RawNode::in_current_version(calls, command).await?;
+        let fingerprint = versions.fingerprint(version, &translated).map_err(Reason::Encoding)?;
+        let call = KeyedCall { key, limits: versions.key_limits, version, fingerprint, command: &translated };
+        let reply = match calls.deliver(|| Request::AppendKeyed(call), sent).await? {
+            Reply::Done(reply) => postcard::from_bytes(&reply),
+            Reply::BadResponse(why) => return Ok(Err(KeyError::NoResponse(why))),
+            // The state has another version. It would know the key of an earlier attempt, and versions only rise.
+            Reply::Nothing => {
+                sent.store(false, Ordering::Relaxed);
+                calls.catch_up().await?;
+                continue;
+            }
+            Reply::Opened(_) | Reply::SessionEnded | Reply::AnswerLost => {
+                return Err(RequestError::Unknown(Reason::ResponseLost));
+            }
+        };
+        return match reply.map_err(|error| RequestError::Unknown(other_version("answer", &error)))? {
+            KeyedReply::Full => Ok(Err(KeyError::Full)),
+            // This program stops when it reaches the switch. Another member can answer.
+            KeyedReply::First(first) if first.version > versions.newest().number() => {
+                Err(RequestError::Unknown(Reason::Stopped))
+            }
+            KeyedReply::First(first) => Ok(response(versions, command, &call, first)),
+        };
+    }
+}
+
+/// The response to the first call with the key, if that had the same command.
+fn response(
+    versions: &Versions,
+    command: &[u8],
+    call: &KeyedCall<'_>,
+    first: FirstCall,
+) -> Result<Vec<u8>, KeyError> {
+    let fingerprint = if first.version == call.version {
+        Ok(call.fingerprint)
+    } else {
+        versions.get(first.version).map_err(KeyError::NoResponse)?;
+        versions
+            .downgrade_command(command, first.version)
+            .and_then(|old| versions.fingerprint(first.version, &old))
+    };
+    if fingerprint != Ok(first.fingerprint) && !crate::mutant!("machine-key-reused") {
+        return Err(KeyError::Reused);
+    }
+    let Some(response) = first.response else {
+        let why = "the first command with this key was skipped, or its response cannot be encoded";
+        return Err(KeyError::NoResponse(why.to_owned()));
+    };
+    versions.upgrade_response(first.version, &response).map_err(KeyError::NoResponse)
+}
