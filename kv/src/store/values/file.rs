@@ -139,7 +139,10 @@ impl ValueFile {
     /// file is freed through its own name.
     fn regain_name(&self, link: &Path) -> io::Result<()> {
         let disk = &self.dir.disk;
-        if link.starts_with(&self.dir.path) || disk.exists(&self.path())? || raft::mutant!("nameless-link-kept") {
+        if link.starts_with(&self.dir.path)
+            || disk.exists(&self.path())?
+            || raft::mutant!("nameless-link-kept")
+        {
             return Ok(());
         }
         let file = disk.open(link, OpenMode::Read)?;
