@@ -5,7 +5,7 @@ use std::ops::{Add, Sub};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// A boxed future, as these traits return them.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -46,6 +46,18 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Completes when this clock reaches `deadline`, or soon after.
     fn sleep_until(&self, deadline: Monotonic) -> BoxFuture<'static, ()>;
+
+    /// The date and time of day; by default, the system's. It can step in both directions, so no timeout depends on it.
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads the system's calendar")]
+    fn calendar_time(&self) -> SystemTime {
+        SystemTime::now()
+    }
+}
+
+/// The milliseconds since 1970; 0 for an earlier time.
+pub(crate) fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A shared clock.

@@ -648,6 +648,8 @@ mod tests {
     fn a_directory_with_data_but_no_identity_is_refused() {
         for directory in datadir::DATA_FOLDERS {
             let disk = CrashDisk::default();
+            disk.plant(&dir().join(directory).join(datadir::LOST_AND_FOUND), b"");
+            refuse_orphans(&disk, dir()).unwrap();
             disk.plant(&dir().join(directory).join("something"), b"data");
             let error = open(&disk, dir(), NodeId(2), 1).unwrap_err();
             assert!(

@@ -305,15 +305,17 @@ impl ValueCleanup {
             replaced => replaced?,
         }
         group.iter().for_each(|file| _ = self.marks.remove(&file.number));
-        let frees_links = *method == Method::CopyAndFree;
-        for file in group.iter().filter(|_| frees_links) {
-            if !may_be_linked_as_remains(file, blocks)
-                && !file.may_have_content_of_another(blocks.files().iter())
-            {
-                blocks.value_dir().give_up(file.number);
-            }
+        if *method == Method::CopyAndFree {
+            group.iter().for_each(|file| give_up_unless_needed(file, blocks));
         }
         Ok(Some(step_bytes as u64))
+    }
+}
+
+/// Has a replaced file freed in the snapshot too, unless it may have the only copy of something.
+fn give_up_unless_needed(file: &ValueFile, blocks: &Blocks) {
+    if !may_be_linked_as_remains(file, blocks) && !file.may_have_content_of_another(blocks.files().iter()) {
+        blocks.value_dir().give_up(file.number);
     }
 }
 

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::encoding::encode;
+use super::format::{self, LastSurvey};
 use super::shared::Shared;
-use super::wire::{Body, Reply, Request, Stamp, pack, pack_entry};
+use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
 use crate::clock::{SharedClock, sleep, timeout};
-use crate::core::{Change, Index, NodeId, Reason, RequestError};
+use crate::core::{Change, Index, NodeId, Reason, RequestError, Term};
 use crate::internal::VoterTarget;
 use crate::node::{ClusterTime, Leadership, RaftHandle};
 use crate::transport::PeerRequest;
@@ -34,6 +35,7 @@ pub(super) struct Calls {
     /// How long calls and reads try.
     pub(super) timeout: Duration,
     pub(super) voter_target: Arc<VoterTarget>,
+    pub(super) format_survey: LastSurvey,
     time: ClusterTime,
     /// Distinguishes this process from earlier ones of the same member.
     process: u64,
@@ -97,6 +99,7 @@ impl Calls {
             shared,
             timeout,
             voter_target,
+            format_survey: LastSurvey::default(),
             process,
             leadership: raft.leadership(),
             news: Notify::new(),
@@ -255,22 +258,25 @@ impl Calls {
         }
     }
 
-    pub(super) fn holds_writes(&self) -> bool {
+    fn holds_writes(&self) -> bool {
         self.voter_target.holds_writes(&self.raft.membership().borrow().configuration)
+    }
+
+    /// On the leader: appends an entry, and waits until it is applied.
+    pub(super) async fn append(&self, content: Content<'_>) -> Result<Reply, RequestError> {
+        if self.holds_writes() {
+            // The caller tries again.
+            return Err(Reason::NotEstablished.into());
+        }
+        self.raft.propose(format::pack(self, &content)?).await
     }
 
     /// Does what a member asks.
     async fn perform(&self, request: Request<'_>) -> Result<Reply, RequestError> {
         let changed = match request {
-            // The caller tries again.
-            Request::Append(_) if self.holds_writes() => return Err(Reason::NotEstablished.into()),
-            Request::Append(body) => {
-                return self.raft.propose(pack_entry(self.stamp_time(), &body)?).await;
-            }
-            Request::Version => {
-                let newest = encode(&self.shared.versions.newest().number()).map_err(Reason::Encoding)?;
-                return Ok(Reply::Done(newest.into()));
-            }
+            Request::Append(body) => return self.append(Content::Body(body)).await,
+            Request::Version => return number_reply(self.shared.versions.newest().number()),
+            Request::Format => return number_reply(FORMAT_4.into()),
             Request::AddMember(id, address) => {
                 self.refuse_if_joining(id, address).await?;
                 self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
@@ -301,8 +307,7 @@ impl Calls {
 
     /// Refuses the command of another member if it would stop this one.
     fn check(&self, request: &Request<'_>) -> Result<(), Reason> {
-        let Request::Append(body) = request else { return Ok(()) };
-        let Some((version, _, command)) = body.as_call() else { return Ok(()) };
+        let Some((version, command)) = request.command() else { return Ok(()) };
         let refused = |why| {
             Reason::Encoding(format!("the leader, member {}, refuses the command: {why}", self.raft.id().0))
         };
@@ -324,6 +329,10 @@ impl Calls {
         let request = postcard::from_bytes(request).map_err(|error| other_version("request", &error))?;
         self.check(&request)?;
         self.perform(request).await
+    }
+
+    pub(super) fn term(&self) -> Term {
+        self.leadership.borrow().term
     }
 
     pub(super) fn stamp_time(&self) -> u64 {
@@ -431,6 +440,10 @@ impl Calls {
         }
         self.news.notify_waiters();
     }
+}
+
+fn number_reply(number: u32) -> Result<Reply, RequestError> {
+    Ok(Reply::Done(encode(&number).map_err(Reason::Encoding)?.into()))
 }
 
 fn other_version(what: &str, error: &postcard::Error) -> Reason {

@@ -1,7 +1,7 @@
 //! The values that a command may depend on besides the state.
 
 use std::cell::RefCell;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::core::{Index, SplitMix64};
 
@@ -22,6 +22,7 @@ use crate::core::{Index, SplitMix64};
 pub struct Context {
     index: Index,
     time: Duration,
+    calendar_time: SystemTime,
     random: RefCell<SplitMix64>,
 }
 
@@ -31,7 +32,14 @@ impl Context {
     #[must_use]
     pub fn new(index: u64, time: Duration) -> Self {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Self { index: Index(index), time, random: RefCell::new(SplitMix64::derived(millis, index)) }
+        let random = RefCell::new(SplitMix64::derived(millis, index));
+        Self { index: Index(index), time, calendar_time: SystemTime::UNIX_EPOCH, random }
+    }
+
+    /// The same context with this [calendar time](Self::calendar_time), for unit tests.
+    #[must_use]
+    pub fn with_calendar_time(self, calendar_time: SystemTime) -> Self {
+        Self { calendar_time, ..self }
     }
 
     /// The command's position in the log. Each command has a higher one than all before it, so it can serve as an id or
@@ -47,6 +55,17 @@ impl Context {
     #[must_use]
     pub fn time(&self) -> Duration {
         self.time
+    }
+
+    /// The date and time of day, in whole milliseconds, for rules such as "expires at midnight". It is read from the leader's clock, and
+    /// never goes back: after a leader whose clock was ahead, it stands still until the next leader's clock has caught up. It can
+    /// also jump ahead, so measure timeouts with [`time`](Self::time).
+    ///
+    /// It is [`UNIX_EPOCH`](SystemTime::UNIX_EPOCH) until all members run raftkv 0.4.0 or later. To use it in a type that runs, raise
+    /// its [`VERSION`](super::Machine::VERSION): the switch waits for that.
+    #[must_use]
+    pub fn calendar_time(&self) -> SystemTime {
+        self.calendar_time
     }
 
     /// The next random number. Not for secrets: whoever knows the log can compute it.

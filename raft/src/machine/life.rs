@@ -19,7 +19,7 @@ use super::replica::{RawObserver, Replica};
 use super::shared::Shared;
 use super::versions::Versions;
 use super::wire::Reply;
-use super::{backup, switch, timers};
+use super::{backup, format, switch, timers};
 use crate::clock::BoxFuture;
 use crate::core::SplitMix64;
 use crate::identity::IdentityError;
@@ -289,6 +289,8 @@ impl Program for Service {
         ));
         crate::internal::spawn(Arc::clone(&calls).serve(requests));
         crate::internal::spawn(timers::run(Arc::clone(&calls)));
+        let leader = Arc::clone(&calls);
+        crate::internal::spawn(async move { leader.while_leading(|| format::raise(&leader)).await });
         if calls.shared.versions.newest().number() > 1 {
             crate::internal::spawn(switch::switch_when_ready(Arc::clone(&calls)));
         }

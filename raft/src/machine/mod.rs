@@ -82,6 +82,7 @@ mod calls;
 mod changes;
 mod context;
 mod encoding;
+mod format;
 mod healing;
 mod life;
 mod members;
@@ -136,7 +137,7 @@ pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 /// Every member applies the same commands to its own copy, so [`apply`](Self::apply) must have the same effect
 /// everywhere:
 ///
-/// - No clock: use [`Context::time`].
+/// - No clock: use [`Context::time`] or [`Context::calendar_time`].
 /// - No random numbers: use [`Context::random`].
 /// - No `HashMap` or `HashSet` in the state: their order differs between members. Use `BTreeMap` and `BTreeSet`.
 /// - Nothing outside of `self`, such as files, statics or environment variables.

@@ -4,7 +4,6 @@ use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::changes::Changes;
 use super::encoding::{decode, encode};
@@ -17,6 +16,7 @@ use super::recovery::Recovery;
 use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
+use crate::clock::unix_ms;
 use crate::core::{LogId, NodeId, Reason, RequestError};
 use crate::node::{Environment, RaftHandle, StartError, StopReason};
 use crate::recovery::RecoveryError;
@@ -119,7 +119,9 @@ impl<M: Machine> Node<M> {
         let observer = observer.map(|observer| {
             Arc::new(Typed { observer, versions: Arc::clone(&versions) }) as Arc<dyn RawObserver>
         });
-        let parts = Parts { versions, environment, observer, wall_clock: Some(Arc::new(unix_ms)) };
+        let clock = Arc::clone(&environment.clock);
+        let wall_clock = Arc::new(move || unix_ms(clock.calendar_time()));
+        let parts = Parts { versions, environment, observer, wall_clock: Some(wall_clock) };
         Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
     }
 
@@ -231,7 +233,7 @@ impl<M: Machine> Node<M> {
     /// Explains the recent elections and stalls, from what all members that answer within a second have seen. Needs no leader. Its
     /// `to_string()` has a line for each.
     pub async fn why(&self) -> Report {
-        self.raw.why(unix_ms()).await
+        self.raw.why(unix_ms(self.raw.calls().clock.calendar_time())).await
     }
 
     /// The [version](Machine::VERSION) of the cluster's state, linearizable. Before the first command, that of `M`.
@@ -318,7 +320,7 @@ impl<M: Machine> Node<M> {
     ) -> Result<Recovery<M>, RecoveryError> {
         let raw = Box::pin(RawRecovery::prepare(Arc::new(Versions::of::<M>()), options, environment, others))
             .await?;
-        Ok(Recovery { raw, unix_ms, machine: PhantomData })
+        Ok(Recovery { raw, machine: PhantomData })
     }
 
     /// Adds a member. Works on every member. Start the new one before, with [`Options::joining`]. Returns when it has
@@ -371,12 +373,3 @@ impl<M: Machine> Node<M> {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "it labels explanations, and a single member chooses the first index of a new cluster"
-)]
-fn unix_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}

@@ -50,7 +50,7 @@ impl<M: Machine> Typed<M> {
 
 impl<M: Machine> RawObserver for Typed<M> {
     fn applied(&self, applied: &AppliedCommand, after: &Instance) {
-        let context = Context::new(applied.index, applied.time);
+        let context = applied.context();
         if applied.is_timer {
             return self.with_state(after, |after| self.observer.timer(&context, after));
         }

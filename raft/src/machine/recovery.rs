@@ -12,10 +12,10 @@ use super::position::PositionFile;
 use super::replica::Replica;
 use super::shared::Shared;
 use super::versions::{Instance, Versions};
-use super::wire::{Content, Reply, unpack_entry};
+use super::wire::{Reply, Unpacked, unpack_entry};
 use super::{Machine, backup};
 use crate::blocking::{Worker, run_on};
-use crate::clock::{SharedClock, sleep};
+use crate::clock::{SharedClock, sleep, unix_ms};
 use crate::core::{Entry, Index, LogId, Payload, SplitMix64};
 use crate::disk::SharedDisk;
 use crate::formation::{ProbeResponder, Prober};
@@ -35,7 +35,6 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(25);
 /// leaves them as they were.
 pub struct Recovery<M> {
     pub(super) raw: RawRecovery,
-    pub(super) unix_ms: fn() -> u64,
     pub(super) machine: PhantomData<fn() -> M>,
 }
 
@@ -66,7 +65,8 @@ impl<M: Machine> Recovery<M> {
     /// [`RecoveryError::Refused`] if a majority answers, or another member has recovered the cluster or is about to. After any error, all
     /// data is still there.
     pub async fn apply(self) -> Result<u128, RecoveryError> {
-        self.raw.apply(self.unix_ms).await
+        let clock = Arc::clone(&self.raw.clock);
+        self.raw.apply(move || unix_ms(clock.calendar_time())).await
     }
 }
 
@@ -271,13 +271,8 @@ impl Recoverable for MachineDir {
     /// A recovered cluster opens sessions, switches versions and fires timers by itself.
     fn is_write(entry: &Entry) -> bool {
         let Payload::Command(entry) = &entry.payload else { return false };
-        match unpack_entry(entry) {
-            Some((_, Content::Body(body), _)) => {
-                body.as_call().is_some() && !crate::mutant!("machine-calls-discarded")
-            }
-            Some((_, Content::Timer { .. }, _)) => false,
-            None => true,
-        }
+        let Some(Unpacked { content, .. }) = unpack_entry(entry) else { return true };
+        content.command().is_some() && !crate::mutant!("machine-calls-discarded")
     }
 
     fn committed(&self) -> Option<LogId> {

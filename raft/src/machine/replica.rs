@@ -8,7 +8,7 @@ use super::position::PositionFile;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
 use super::versions::Instance;
-use super::wire::{Content, Reply, unpack_entry};
+use super::wire::{Content, Reply, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
 use crate::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -68,7 +68,7 @@ impl Replica {
         let (shared, index) = (&*self.shared, entry.index);
         let mut is_skipped = false;
         let culprit = || match &entry.payload {
-            Payload::Command(bytes) if matches!(unpack_entry(bytes), Some((_, Content::Timer { .. }, _))) => {
+            Payload::Command(bytes) if matches!(unpack_entry(bytes), Some(Unpacked { content: Content::Timer { .. }, .. })) => {
                 "`on_deadline`"
             }
             _ => "`apply`",

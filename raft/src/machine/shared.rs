@@ -1,7 +1,7 @@
 //! A member's state, as its readers see it.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::task::{Poll, Waker};
 
@@ -23,6 +23,7 @@ pub(super) struct Shared {
     /// Copies from the state, which can be read without waiting for commands. The version is 0 if there is none yet.
     time_ms: AtomicU64,
     version: AtomicU32,
+    format: AtomicU8,
     /// [`NO_DEADLINE`] if there is none.
     deadline_ms: AtomicU64,
     /// Notified when the deadline has changed.
@@ -71,6 +72,7 @@ impl Shared {
             versions,
             time_ms: AtomicU64::new(0),
             version: AtomicU32::new(0),
+            format: AtomicU8::new(1),
             deadline_ms: AtomicU64::new(NO_DEADLINE),
             deadline_changed: Notify::new(),
             has_panicked: AtomicBool::new(false),
@@ -91,6 +93,7 @@ impl Shared {
         let result = change(&mut live.state);
         self.time_ms.store(live.state.time_ms, Ordering::Relaxed);
         self.version.store(live.state.version().unwrap_or(0), Ordering::Relaxed);
+        self.format.store(live.state.format, Ordering::Relaxed);
         result
     }
 
@@ -116,6 +119,11 @@ impl Shared {
     /// See [`State::version`].
     pub(super) fn version(&self) -> Option<u32> {
         Some(self.version.load(Ordering::Relaxed)).filter(|version| *version > 0)
+    }
+
+    /// The newest format among the applied entries.
+    pub(super) fn format(&self) -> u8 {
+        self.format.load(Ordering::Relaxed)
     }
 
     /// The state's deadline, when it was last [published](Self::publish_deadline).

@@ -2,10 +2,10 @@
 //!
 //! A snapshot is a MessagePack map. Format 1 has the keys `time_ms`, `hash`, `sessions` and `machine`. Format 2 begins with
 //! `format` and `version`, which 0.1.0 ignores. From version 2 of the type on, the last key is `state`, so that 0.1.0 stops.
-//! Format 3 adds `spent` and `index_offset`.
+//! Format 3 adds `spent` and `index_offset`, and format 4 `calendar_ms` and `keys`.
 
 use std::io::{self, BufWriter, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use rmp_serde::encode::write_named;
@@ -16,7 +16,7 @@ use super::Context;
 use super::encoding::{Misfit, UnknownFields};
 use super::sessions::Sessions;
 use super::versions::{ApplyError, Instance, Versions};
-use super::wire::{Body, Content, FORMAT_MAX, Reply, Stamp, unpack_entry};
+use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Stamp, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
@@ -35,10 +35,12 @@ pub(super) struct State {
     /// Not encoded: a snapshot's header has it.
     pub(super) applied: Applied,
     pub(super) time_ms: u64,
+    /// The latest calendar time among the applied entries, since 1970.
+    calendar_ms: u64,
     /// Depends on all responses so far, so that members can compare them. 0 before the first command.
     pub(super) hash: u64,
     /// The newest format among the applied entries.
-    format: u8,
+    pub(super) format: u8,
     sessions: Sessions,
     /// A deadline for which the type was called, and that it still names. If the call was undone, also when to repeat it.
     spent: Option<(u64, Option<u64>)>,
@@ -55,6 +57,7 @@ pub struct AppliedCommand {
     pub index: u64,
     /// Its time.
     pub time: Duration,
+    calendar_time: SystemTime,
     /// The version that has applied it.
     pub version: u32,
     /// The command.
@@ -63,6 +66,14 @@ pub struct AppliedCommand {
     pub response: Bytes,
     /// Whether it is a call at a deadline, which has neither a command nor a response.
     pub is_timer: bool,
+}
+
+impl AppliedCommand {
+    /// The context that it was applied with.
+    #[must_use]
+    pub fn context(&self) -> Context {
+        Context::new(self.index, self.time).with_calendar_time(self.calendar_time)
+    }
 }
 
 /// What an entry has done to the user's state.
@@ -95,9 +106,17 @@ pub(super) enum Mode<'a> {
 
 impl State {
     pub(super) fn new(versions: &Versions) -> Self {
-        let (applied, sessions, machine) =
-            (Applied::default(), Sessions::default(), versions.oldest().initial());
-        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, spent: None, index_offset: 0, machine }
+        Self {
+            applied: Applied::default(),
+            time_ms: 0,
+            calendar_ms: 0,
+            hash: 0,
+            format: 1,
+            sessions: Sessions::default(),
+            spent: None,
+            index_offset: 0,
+            machine: versions.oldest().initial(),
+        }
     }
 
     /// The version of the type; `None` in a new cluster, which can still begin at any version.
@@ -117,7 +136,7 @@ impl State {
     /// Makes this the first state of a recovered cluster. Another one may have begun with the same state, or a later one. No cluster has
     /// a million entries per second, so the microseconds since 1970 are beyond their indexes too.
     pub(super) fn mark_recovered(&mut self, unix_ms: u64) {
-        self.format = FORMAT_MAX;
+        self.format = FORMAT_4;
         if !crate::mutant!("machine-index-reused") {
             // The clock must be a second ahead, for the entries that are lost.
             let ahead = unix_ms.saturating_mul(1_000).saturating_sub(self.visible(self.applied.last.index));
@@ -160,9 +179,12 @@ impl State {
         entry: &Bytes,
         mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
-        let (time_ms, content, format) =
+        let Unpacked { time_ms, calendar_ms, content, format } =
             unpack_entry(entry).ok_or_else(|| Fault::Unsupported(NEWER_RELEASE.to_owned()))?;
         self.time_ms = self.time_ms.max(time_ms);
+        if calendar_ms > self.calendar_ms || crate::mutant!("machine-calendar-goes-back") {
+            self.calendar_ms = calendar_ms;
+        }
         self.format = self.format.max(format);
         let body = match content {
             Content::Body(body) => body,
@@ -218,20 +240,12 @@ impl State {
         else {
             return Ok(Effect::None);
         };
-        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
         let effect = match mode {
             Mode::Skip(_) => Effect::None,
             Mode::Apply => {
-                self.machine.on_deadline(&Context::new(visible, time)).map_err(Fault::Panicked)?;
-                let (command, response) = Default::default();
-                Effect::Command(AppliedCommand {
-                    index: visible,
-                    time,
-                    version,
-                    command,
-                    response,
-                    is_timer: true,
-                })
+                let applied = AppliedCommand { is_timer: true, ..self.about_to_apply(index) };
+                self.machine.on_deadline(&applied.context()).map_err(Fault::Panicked)?;
+                Effect::Command(applied)
             }
         };
         self.add_to_hash(index, if let Mode::Apply = mode { b"\xc1timer" } else { SKIPPED });
@@ -256,8 +270,8 @@ impl State {
         command: Bytes,
         unknown: UnknownFields,
     ) -> Result<(Reply, Effect), Fault> {
-        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
-        let (response, reply) = match self.machine.apply(&command, unknown, &Context::new(visible, time)) {
+        let applied = self.about_to_apply(index);
+        let (response, reply) = match self.machine.apply(&command, unknown, &applied.context()) {
             Ok(response) => {
                 let response = Bytes::from(response);
                 (response.clone(), Reply::Done(response))
@@ -270,18 +284,20 @@ impl State {
         };
         self.answered(index, stamp, Some(&response));
         self.forget_spent();
-        let version = self.machine.version();
-        Ok((
-            reply,
-            Effect::Command(AppliedCommand {
-                index: visible,
-                time,
-                version,
-                command,
-                response,
-                is_timer: false,
-            }),
-        ))
+        Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
+    }
+
+    /// Describes the entry at `index`, without its command and response.
+    fn about_to_apply(&self, index: Index) -> AppliedCommand {
+        AppliedCommand {
+            index: self.visible(index),
+            time: Duration::from_millis(self.time_ms),
+            calendar_time: SystemTime::UNIX_EPOCH + Duration::from_millis(self.calendar_ms),
+            version: self.machine.version(),
+            command: Bytes::new(),
+            response: Bytes::new(),
+            is_timer: false,
+        }
     }
 
     fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
@@ -322,9 +338,12 @@ impl State {
             write_pair(out, "format", &self.format)?;
             write_pair(out, "version", &version)?;
         }
-        if self.format >= 3 {
+        if self.format >= FORMAT_3 {
             write_pair(out, "spent", &self.spent)?;
             write_pair(out, "index_offset", &self.index_offset)?;
+        }
+        if self.format >= FORMAT_4 {
+            write_pair(out, "calendar_ms", &self.calendar_ms)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
         write_pair(out, "hash", &self.hash)?;
@@ -347,11 +366,12 @@ impl State {
         loop {
             match take::<String>(&mut rest)?.as_str() {
                 "format" => state.format = take(&mut rest)?,
-                _ if state.format > FORMAT_MAX => return Err(NEWER_RELEASE.to_owned()),
+                _ if state.format > FORMAT_4 => return Err(NEWER_RELEASE.to_owned()),
                 "version" => version = take(&mut rest)?,
                 "spent" => state.spent = take(&mut rest)?,
                 "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
+                "calendar_ms" => state.calendar_ms = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,
                 "sessions" => state.sessions = take(&mut rest)?,
                 "machine" | "state" => break,

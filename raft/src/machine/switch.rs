@@ -13,31 +13,37 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::encoding::decode;
+use super::format::{self, Obstacle};
 use super::wire::{Body, Reply, Request};
 use crate::clock::{sleep, timeout};
 use crate::core::{NodeId, Reason, RequestError};
 
 /// The pause between two surveys.
-const SURVEY_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The newest version of each member; `None` for one that does not answer.
+/// The newest version or format of each member; `None` for one that does not answer.
 type Survey = BTreeMap<NodeId, Option<u32>>;
 
 /// The newest version that a member's program has; `None` if it does not answer in time.
 pub(super) async fn version_of(calls: &Calls, member: NodeId, within: Duration) -> Option<u32> {
-    match timeout(&*calls.clock, within, calls.attempt(member, Request::Version)).await.ok()? {
-        Ok(Reply::Done(version)) => decode(&version).ok(),
-        // 0.1.0 cannot read the request.
+    newest_of(calls, member, within, Request::Version).await
+}
+
+async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
+    match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
+        Ok(Reply::Done(number)) => decode(&number).ok(),
+        // Its release is older than the question.
         Err(RequestError::NotDone(Reason::Encoding(_))) => Some(1),
         _ => None,
     }
 }
 
-async fn survey(calls: &Arc<Calls>, within: Duration) -> Survey {
+/// Asks all members at once for their newest version or format.
+pub(super) async fn survey(calls: &Arc<Calls>, within: Duration, question: fn() -> Request<'static>) -> Survey {
     let members = calls.raft.membership().borrow().configuration.members();
     let ask = |member| {
         let calls = Arc::clone(calls);
-        (member, tokio::spawn(async move { version_of(&calls, member, within).await }))
+        (member, tokio::spawn(async move { newest_of(&calls, member, within, question()).await }))
     };
     let mut survey = Survey::new();
     for (member, answer) in members.into_iter().map(ask).collect::<Vec<_>>() {
@@ -48,7 +54,7 @@ async fn survey(calls: &Arc<Calls>, within: Duration) -> Survey {
 
 /// Gives a new cluster its version. Returns true if that is 1, which needs no entry.
 pub(super) async fn begin(calls: &Arc<Calls>) -> Result<bool, Reason> {
-    let survey = survey(calls, calls.timeout / 4).await;
+    let survey = survey(calls, calls.timeout / 4, || Request::Version).await;
     let to = survey.values().flatten().copied().fold(calls.shared.versions.newest().number(), u32::min);
     if to > 1 {
         let request =
@@ -81,7 +87,7 @@ async fn try_switch(calls: &Arc<Calls>, from: u32) -> Result<(), String> {
     if !calls.raft.membership().borrow().committed {
         return Ok(());
     }
-    let survey = survey(calls, calls.timeout).await;
+    let survey = survey(calls, calls.timeout, || Request::Version).await;
     let obstacle = |(member, version): (&NodeId, &Option<u32>)| match *version {
         None => Some(format!("member {} does not answer: start it, or remove it", member.0)),
         Some(version) => (version <= from).then(|| format!("member {} has version {version}", member.0)),
@@ -89,6 +95,11 @@ async fn try_switch(calls: &Arc<Calls>, from: u32) -> Result<(), String> {
     let obstacles: Vec<String> = survey.iter().filter_map(obstacle).collect();
     if !obstacles.is_empty() && !crate::mutant!("machine-switch-early") {
         return Err(obstacles.join("; "));
+    }
+    // The new version may rely on the calendar time, unless a member runs it on a release without that.
+    match format::ask(calls).await {
+        Ok(()) | Err(Obstacle::OldRelease(_)) => {}
+        Err(obstacle) => return Err(obstacle.to_string()),
     }
     let newer = survey.values().flatten().copied().filter(|version| *version > from);
     let to = newer.fold(versions.newest().number(), u32::min);

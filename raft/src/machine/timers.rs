@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::calls::{Calls, PAUSE};
 use super::switch;
-use super::wire::pack_timer;
+use super::wire::Content;
 use crate::clock::{sleep, timeout};
 
 /// An idle leader writes the time again after a quarter of the time that it has led, within these bounds. So most of its term counts.
@@ -53,8 +53,7 @@ async fn lead(calls: &Arc<Calls>) {
         }
         mark_pause = (clock.now().since(began) / 4).clamp(MARK_PAUSE_MIN, MARK_PAUSE_MAX);
         tracing::debug!(deadline_ms, now_ms, "the leader writes the time for a timer");
-        let Ok(entry) = pack_timer(now_ms, version) else { return };
-        if calls.holds_writes() || calls.raft.propose(entry).await.is_err() {
+        if calls.append(Content::Timer { version }).await.is_err() {
             sleep(clock, PAUSE).await;
         }
     }

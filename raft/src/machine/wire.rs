@@ -5,21 +5,26 @@
 //! | 1 | 0.1.0 | the cluster time in milliseconds, stamped by the leader; a [`Body`] |
 //! | 2 | 0.2.0 | the same, and the format as one byte |
 //! | 3 | 0.3.0 | only for timers: the time, 4 in place of the variant of a body, the version of the type, and the format |
+//! | 4 | 0.4.0 | the time, 5 in place of the variant of a body, the calendar time in milliseconds since 1970, and a [`Content`] |
 //!
 //! 0.1.0 ignores that byte, and stops at a variant that it does not know. Those are written only for types with versions.
-//! 0.2.0 stops at format 3, which is written only for types with deadlines.
+//! 0.2.0 stops at format 3, which is written only for types with deadlines. 0.3.0 stops at format 4, which is written only
+//! [when all members read it](super::format).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::core::{Index, NodeId, Reason};
 
-/// The format of new entries. Unlike format 1, it lets no member skip a field of a command or of the state.
-pub(super) const FORMAT: u8 = 2;
+/// Unlike format 1, it lets no member skip a field of a command or of the state.
+const FORMAT_2: u8 = 2;
 /// The format of timers, and of a state that has had one or was recovered.
-pub(super) const FORMAT_MAX: u8 = 3;
-/// Follows the variants of [`Body`].
+pub(super) const FORMAT_3: u8 = 3;
+/// The newest format.
+pub(super) const FORMAT_4: u8 = 4;
+/// These follow the variants of [`Body`].
 const TIMER: u8 = 4;
+const FORMAT_4_ENTRY: u8 = 5;
 
 /// What a member asks another one to do, usually the leader.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +38,18 @@ pub(super) enum Request<'a> {
     RemoveMember(NodeId),
     /// Answer with the newest version of the type that the program has.
     Version,
+    /// Answer with the newest format that the program reads.
+    Format,
+}
+
+impl<'a> Request<'a> {
+    /// The user's command, and the version that it is encoded for.
+    pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
+        match self {
+            Self::Append(body) => body.command(),
+            _ => None,
+        }
+    }
 }
 
 /// What an entry does.
@@ -70,44 +87,75 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// The version, stamp and command of a call.
-    pub(super) fn as_call(&self) -> Option<(u32, Stamp, &'a [u8])> {
+    fn command(&self) -> Option<(u32, &'a [u8])> {
         match *self {
-            Self::Call { stamp, command } => Some((1, stamp, command)),
-            Self::VersionedCall { version, stamp, command } => Some((version, stamp, command)),
+            Self::Call { command, .. } => Some((1, command)),
+            Self::VersionedCall { version, command, .. } => Some((version, command)),
             Self::Open { .. } | Self::Switch { .. } => None,
         }
     }
 }
 
 pub(super) fn pack_entry(time_ms: u64, body: &Body<'_>) -> Result<Bytes, Reason> {
-    Ok(pack(&(time_ms, body, FORMAT))?.into())
+    Ok(pack(&(time_ms, body, FORMAT_2))?.into())
 }
 
 pub(super) fn pack_timer(time_ms: u64, version: u32) -> Result<Bytes, Reason> {
-    Ok(pack(&(time_ms, TIMER, version, FORMAT_MAX))?.into())
+    Ok(pack(&(time_ms, TIMER, version, FORMAT_3))?.into())
+}
+
+pub(super) fn pack_format_4(time_ms: u64, calendar_ms: u64, content: &Content<'_>) -> Result<Bytes, Reason> {
+    Ok(pack(&(time_ms, FORMAT_4_ENTRY, calendar_ms, content))?.into())
 }
 
 /// What is in an entry.
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Content<'a> {
     /// What a member has asked for.
+    #[serde(borrow)]
     Body(Body<'a>),
     /// Advances the time, and calls the type if its deadline has come and the state has this version.
     Timer { version: u32 },
 }
 
-/// The time, content and format of an entry; `None` if a later release has written it.
-pub(super) fn unpack_entry(entry: &[u8]) -> Option<(u64, Content<'_>, u8)> {
+impl<'a> Content<'a> {
+    /// The user's command, and the version that it is encoded for.
+    pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
+        match self {
+            Self::Body(body) => body.command(),
+            _ => None,
+        }
+    }
+}
+
+/// An entry of any format.
+pub(super) struct Unpacked<'a> {
+    pub(super) time_ms: u64,
+    /// 0 before format 4.
+    pub(super) calendar_ms: u64,
+    pub(super) content: Content<'a>,
+    pub(super) format: u8,
+}
+
+/// Decodes an entry; `None` if a later release has written it.
+pub(super) fn unpack_entry(entry: &[u8]) -> Option<Unpacked<'_>> {
     let (time_ms, rest) = postcard::take_from_bytes(entry).ok()?;
-    if let [TIMER, rest @ ..] = rest {
-        let (version, format) = postcard::take_from_bytes(rest).ok()?;
-        return (format == [FORMAT_MAX]).then_some((time_ms, Content::Timer { version }, FORMAT_MAX));
-    }
-    match postcard::take_from_bytes(rest).ok()? {
-        (body, []) => Some((time_ms, Content::Body(body), 1)),
-        (body, [FORMAT]) => Some((time_ms, Content::Body(body), FORMAT)),
-        _ => None,
-    }
+    let (calendar_ms, content, format) = match rest {
+        [FORMAT_4_ENTRY, rest @ ..] => match postcard::take_from_bytes(rest).ok()? {
+            ((calendar_ms, content), []) => (calendar_ms, content, FORMAT_4),
+            _ => return None,
+        },
+        [TIMER, rest @ ..] => match postcard::take_from_bytes(rest).ok()? {
+            (version, [FORMAT_3]) => (0, Content::Timer { version }, FORMAT_3),
+            _ => return None,
+        },
+        _ => match postcard::take_from_bytes(rest).ok()? {
+            (body, []) => (0, Content::Body(body), 1),
+            (body, [FORMAT_2]) => (0, Content::Body(body), FORMAT_2),
+            _ => return None,
+        },
+    };
+    Some(Unpacked { time_ms, calendar_ms, content, format })
 }
 
 /// Identifies a call.
@@ -149,11 +197,17 @@ pub(super) fn pack(value: &impl Serialize) -> Result<Vec<u8>, Reason> {
 mod tests {
     use super::*;
     use crate::core::RequestError;
-    use testkit::golden_bytes::{check, check_with};
+    use testkit::golden_bytes::{check, check_before, check_with};
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        check::<Request<'_>>("machine-2-requests");
+        check_before("machine-2-requests", &["Format"], |request: Request<'_>| pack(&request).unwrap());
+        check::<Request<'_>>("machine-4-requests");
+        check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {
+            let entry = pack_format_4(time_ms, calendar_ms, &content).unwrap();
+            assert!(postcard::take_from_bytes::<(u64, Body<'_>)>(&entry).is_err(), "earlier releases must stop");
+            entry.to_vec()
+        });
         check::<Result<Reply, RequestError>>("machine-1-replies");
         check_with("machine-2-entries", |(time_ms, body)| pack_entry(time_ms, &body).unwrap().to_vec());
     }
@@ -162,7 +216,8 @@ mod tests {
     fn the_entry_of_a_timer_does_not_change() {
         let entry = pack_timer(300, 2).unwrap();
         assert_eq!(entry[..], [0xac, 0x02, 4, 2, 3]);
-        assert!(matches!(unpack_entry(&entry), Some((300, Content::Timer { version: 2 }, 3))));
+        let Unpacked { time_ms, content, format, .. } = unpack_entry(&entry).unwrap();
+        assert!(matches!((time_ms, content, format), (300, Content::Timer { version: 2 }, 3)));
         assert!(postcard::take_from_bytes::<(u64, Body<'_>)>(&entry).is_err(), "0.2.0 must stop");
     }
 
@@ -186,7 +241,7 @@ mod tests {
         };
         check_with("machine-1-entries", |(time_ms, old): (u64, _)| {
             let entry = pack(&(time_ms, body(old))).unwrap();
-            assert!(matches!(unpack_entry(&entry), Some((_, _, 1))));
+            assert_eq!(unpack_entry(&entry).unwrap().format, 1);
             entry
         });
         check_with("machine-1-requests", |old| {

@@ -221,6 +221,36 @@ fn on_a_full_disk_a_repair_links_a_twin_but_no_file_that_only_has_an_equal_value
 }
 
 #[test]
+fn on_a_full_disk_a_damaged_link_is_freed_although_its_file_has_lost_its_name() {
+    let mut member = Member::new(0, None);
+    for (index, key) in [(4, "a"), (5, "b")] {
+        member.machine.apply(&[entry(index, CommandBody::of(Operation::Put(Put::new(key, VALUE))))]).unwrap();
+    }
+    member.machine.begin_checkpoint().run().unwrap();
+    let (dir, files) = member.reader.value_files();
+    let links = dir.store_dir().join("links");
+    let link = links.join("7");
+    std::fs::create_dir(&links).unwrap();
+    let mut content = std::fs::read(files[1].path()).unwrap();
+    *content.last_mut().unwrap() ^= 1;
+    std::fs::write(&link, content).unwrap();
+    std::fs::remove_file(files[1].path()).unwrap();
+
+    member.reader.verify_file(&files[1]);
+    let mut wanted = wanted_values(&member.reader.versions().0, 0, &files[1]).unwrap();
+    salvage::from_files(&mut wanted, &*dir.disk, &files, &[links]);
+    assert!(wanted.drain(..).all(|value| value.restore(VALUE)));
+    let bytes = files[1].table.bytes();
+    drop(files);
+    let cleanup = member.machine.cleanup().unwrap();
+    while cleanup.step(bytes).unwrap().is_some() {}
+
+    assert_eq!(std::fs::metadata(&link).unwrap().len(), 0);
+    let all = member.reader.range(&Range::of(KeyRange::Prefix("".into()))).unwrap();
+    assert_eq!(all.kvs.iter().map(|pair| &pair.value).collect::<Vec<_>>(), [VALUE; 3]);
+}
+
+#[test]
 fn a_name_that_leads_to_the_values_of_another_file_is_not_truncated() {
     let mut member = Member::new(0, None);
     member.machine.apply(&[entry(4, CommandBody::of(Operation::Put(Put::new("other", VALUE))))]).unwrap();

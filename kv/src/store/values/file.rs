@@ -58,6 +58,15 @@ enum Verdict {
     Invalid,
 }
 
+/// Whether `file` has the intact record of this slot, at the place that `table` gives it.
+fn has_record(file: &dyn File, table: &Table, slot: usize) -> bool {
+    let place = table.place(slot);
+    let mut bytes = vec![0; place.len()];
+    file.read_at(&mut bytes, place.start as u64).is_ok()
+        && !bytes.is_empty()
+        && record::is_intact(table.position(slot), &bytes)
+}
+
 impl ValueFile {
     pub(super) fn new(dir: Arc<ValueDir>, number: u64, table: Table, fingerprints: Fingerprints) -> Self {
         let holes = table.holes();
@@ -95,18 +104,11 @@ impl ValueFile {
             Err(error) => return error.kind() != ErrorKind::NotFound,
         };
         let Ok(length) = file.len() else { return true };
-        let has_record = |table: &Table, slot: usize| {
-            let place = table.place(slot);
-            let mut bytes = vec![0; place.len()];
-            file.read_at(&mut bytes, place.start as u64).is_ok()
-                && !bytes.is_empty()
-                && record::is_intact(table.position(slot), &bytes)
-        };
         let is_other =
             |table: &&Table| table.last() < self.table.first() || self.table.last() < table.first();
         let mut others =
             files.map(|other| &other.table).filter(is_other).filter(|table| table.bytes() == length);
-        others.any(|table| has_record(table, 0) || has_record(table, table.len() - 1))
+        others.any(|table| has_record(&*file, table, 0) || has_record(&*file, table, table.len() - 1))
             && !raft::mutant!("swapped-file-truncated")
     }
 
@@ -118,13 +120,32 @@ impl ValueFile {
     pub(crate) fn take_twin_with(&self, wanted: &Content) -> Option<(PathBuf, Content)> {
         let twins = std::mem::take(&mut *self.twins.lock().unwrap_or_else(PoisonError::into_inner));
         twins.into_iter().find_map(|(path, table)| {
-            let mut content =
-                self.dir.read_whole_at(&path, table).filter(|content| content.has_records_of(wanted))?;
+            let Some(mut content) = self.dir.read_whole_at(&path, table) else {
+                // If this fails, the space is freed by the next snapshot.
+                let _ = self.regain_name(&path);
+                return None;
+            };
+            if !content.has_records_of(wanted) {
+                return None;
+            }
             // A snapshot that is being received may just have written it.
             self.dir.disk.open(&path, OpenMode::Write).and_then(|file| file.sync_data()).ok()?;
             content.fingerprints = wanted.fingerprints.clone();
             Some((path, content))
         })
+    }
+
+    /// Gives this file its name back, if that was removed and `link` is a snapshot's name for it. On a full disk, the space of a damaged
+    /// file is freed through its own name.
+    fn regain_name(&self, link: &Path) -> io::Result<()> {
+        let disk = &self.dir.disk;
+        if link.starts_with(&self.dir.path) || disk.exists(&self.path())? || raft::mutant!("nameless-link-kept") {
+            return Ok(());
+        }
+        let file = disk.open(link, OpenMode::Read)?;
+        let is_this_file = file.len()? == self.table.bytes()
+            && (0..self.table.len()).any(|slot| has_record(&*file, &self.table, slot));
+        if is_this_file { disk.link(link, &self.path()) } else { Ok(()) }
     }
 
     pub(crate) fn path(&self) -> PathBuf {

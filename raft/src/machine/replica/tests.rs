@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::core::{Configuration, NodeId, Term};
 use crate::machine::versions::Versions;
-use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_timer};
+use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_format_4, pack_timer};
 use crate::machine::{Context, Machine, Previous, encode};
 use testkit::golden_bytes::{check_text, hex};
 
@@ -220,6 +220,39 @@ fn a_full_disk_is_reported_as_such() {
     assert_eq!(error.source.kind(), io::ErrorKind::StorageFull);
 }
 
+/// Answers with the calendar time.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Calendar;
+
+impl Machine for Calendar {
+    type Command = ();
+    type Response = u64;
+
+    fn apply(&mut self, (): (), context: &Context) -> u64 {
+        crate::clock::unix_ms(context.calendar_time())
+    }
+}
+
+fn entry_4(index: u64, time_ms: u64, calendar_ms: u64, content: &Content<'_>) -> Entry {
+    let payload = Payload::Command(pack_format_4(time_ms, calendar_ms, content).unwrap());
+    Entry { term: Term(1), index: Index(index), payload }
+}
+
+#[test]
+fn the_calendar_time_never_goes_back_also_after_a_snapshot() {
+    let command = encode(&()).unwrap();
+    let body = |index| Body::call(1, stamp(index), &command);
+    let at = |index, calendar_ms| entry_4(index, 0, calendar_ms, &Content::Body(body(index)));
+    let shows = |calendar_ms: u64| Reply::Done(encode(&calendar_ms).unwrap().into());
+    let mut replica = opened::<Calendar>();
+    let replies = replica.apply(&[entry(2, 0, &body(2)), at(3, 500), at(4, 400)]).unwrap();
+    assert_eq!(replies, [shows(0), shows(500), shows(500)]);
+
+    let mut replica = install::<Calendar>(&snapshot(&mut replica), 4).unwrap();
+    let replies = replica.apply(&[at(5, 499), entry(6, 0, &body(6)), at(7, 501)]).unwrap();
+    assert_eq!(replies, [shows(500), shows(500), shows(501)]);
+}
+
 /// A command sets the deadline, in milliseconds. The timer clears it, unless it is 7, and panics at 13.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Alarm {
@@ -270,7 +303,11 @@ fn a_timer_fires_at_the_first_entry_of_its_version_after_the_deadline() {
 fn a_deadline_that_stays_fires_once_and_a_call_that_panics_is_repeated() {
     let mut replica = opened::<Alarm>();
     replica.apply(&[set(2, 7), timer(3, 20, 1)]).unwrap();
-    replica.shared.change(|state| state.mark_recovered(0));
+    replica.shared.change(|state| {
+        state.mark_recovered(0);
+        // As 0.3.0 leaves it.
+        state.format = 3;
+    });
     let bytes = snapshot(&mut replica);
     check_text("machine-3-state", &format!("{}\n", hex(&bytes)));
 

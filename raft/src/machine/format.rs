@@ -1,0 +1,90 @@
+//! Decides when the leader begins to write format 4, which members on release 0.3.0 cannot read (`docs/adr/0035`).
+//!
+//! While the state has an older format, each leader asks every member, learners included, whether it reads format 4. When all do, it
+//! writes its entries in that format. The first such entry raises the format of the state, so later leaders need not ask.
+//!
+//! In a new cluster, the first command waits for the answers, so that it has the calendar time. Silent members do not hold it up: the
+//! cluster must work with a majority, and they have no data to lose.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+
+use super::calls::Calls;
+use super::switch::{SURVEY_PAUSE, survey};
+use super::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
+use crate::clock::{sleep, unix_ms};
+use crate::core::{NodeId, Reason, Term};
+
+/// Why the leader writes an older format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("member {} runs a release of raftkv before 0.4.0: update it", .0.0)]
+    OldRelease(NodeId),
+    #[error("member {} does not answer: start it, or remove it", .0.0)]
+    Silent(NodeId),
+    #[error("the members are being changed")]
+    ChangeInProgress,
+}
+
+/// The result of the last survey, and the term in which this member has made it.
+#[derive(Default)]
+pub(super) struct LastSurvey(Mutex<Option<(Term, Result<(), Obstacle>)>>);
+
+/// Whether this leader may write format 4; `None` if it has not asked yet.
+fn permission(calls: &Calls) -> Option<Result<(), Obstacle>> {
+    if calls.shared.format() >= FORMAT_4 {
+        return Some(Ok(()));
+    }
+    let (term, result) = (*calls.format_survey.0.lock().unwrap_or_else(PoisonError::into_inner))?;
+    (term == calls.term()).then_some(result)
+}
+
+/// On the leader: encodes an entry in the newest format that all members read, and stamps it with the time.
+pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason> {
+    let time_ms = calls.stamp_time();
+    match (permission(calls), content) {
+        (Some(Ok(())), _) => pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content),
+        // The caller tries again.
+        (None, _) if calls.shared.version().is_none() => Err(Reason::NotEstablished),
+        (_, Content::Body(body)) => pack_entry(time_ms, body),
+        (_, Content::Timer { version }) => pack_timer(time_ms, *version),
+    }
+}
+
+/// On the leader: asks the members once, unless it may write format 4 already.
+pub(super) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
+    if permission(calls) == Some(Ok(())) {
+        return Ok(());
+    }
+    let term = calls.term();
+    let is_committed = calls.raft.membership().borrow().committed;
+    let formats = survey(calls, calls.timeout / 4, || Request::Format).await;
+    let old = formats.iter().find(|(_, format)| format.is_some_and(|format| format < FORMAT_4.into()));
+    let silent = formats.iter().find(|(_, format)| format.is_none());
+    let result = match (old, silent) {
+        (Some((member, _)), _) => Err(Obstacle::OldRelease(*member)),
+        _ if calls.shared.version().is_none() => Ok(()),
+        (None, Some((member, _))) => Err(Obstacle::Silent(*member)),
+        // The removal of an old member could still be rolled back.
+        (None, None) if !is_committed => Err(Obstacle::ChangeInProgress),
+        (None, None) => Ok(()),
+    };
+    let mut last = calls.format_survey.0.lock().unwrap_or_else(PoisonError::into_inner);
+    // Of two surveys at once, the one that has succeeded counts.
+    if *last != Some((term, Ok(()))) {
+        *last = Some((term, result));
+    }
+    result
+}
+
+/// On a leader whose state is current: asks the members until all read format 4.
+pub(super) async fn raise(calls: &Arc<Calls>) {
+    let mut logged = None;
+    while let Err(obstacle) = ask(calls).await {
+        if logged.replace(obstacle) != Some(obstacle) {
+            tracing::warn!("the cluster keeps the format of raftkv 0.3.0, because {obstacle}");
+        }
+        sleep(&*calls.clock, SURVEY_PAUSE).await;
+    }
+}
