@@ -1,6 +1,6 @@
-//! Simulates the lock service of `raft/examples/locks`.
+//! Simulates a lock service, whose runs look for the planted bugs of timers and of the operator.
 
-#[path = "../../raft/examples/locks/service.rs"]
+#[path = "locks/service.rs"]
 #[allow(unreachable_pub, reason = "as in a library")]
 mod service;
 

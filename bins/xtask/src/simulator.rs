@@ -18,7 +18,7 @@ pub(crate) fn clippy() -> Result {
         PACKAGES.join(" -p ")
     );
     command(&format!("{clippy} --all-targets -- -D warnings")).run()?;
-    command(&format!("{clippy} --test jobs --test locks --test upgrade -- -D warnings")).run()?;
+    command(&format!("{clippy} --test bank --test locks --test upgrade -- -D warnings")).run()?;
     engine_is_light()
 }
 

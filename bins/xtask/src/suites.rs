@@ -38,7 +38,7 @@ pub(crate) const LIBRARY: Suite = Suite {
 
 /// A sweep uses all cores by itself, but the tests of the tools do not.
 pub(crate) const SWEEPS: Suite = Suite {
-    targets: simulated!("--test parts --test simulate --test locks --test jobs --test upgrade"),
+    targets: simulated!("--test parts --test simulate --test locks --test bank --test upgrade"),
     jobs: 2,
     prepare: || Ok(None),
 };

@@ -3,6 +3,7 @@
 #![cfg(not(madsim))]
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 
+mod bank;
 mod healing;
 #[path = "../tutorial/outside.rs"]
 mod outside;
@@ -38,6 +39,13 @@ fn copy_of(folder: &str, name: &'static str) -> Crate {
     copy
 }
 
+/// Builds the programs of the workspace, in one command so that they share their dependencies.
+fn build_programs() {
+    testkit::count("cargo commands of outside crates", 1);
+    let arguments = ["build", "--locked", "-p", "raftkv-ledger", "-p", "raftkv-bank"];
+    assert!(Command::new("cargo").args(arguments).status().unwrap().success());
+}
+
 /// Three members, and how many of their calls have succeeded.
 struct Cluster {
     members: Vec<Process>,
@@ -49,9 +57,7 @@ struct Cluster {
 impl Cluster {
     fn start(program: &str, has_tls: bool) -> Self {
         let ledger = ledger();
-        testkit::count("cargo commands of outside crates", 1);
-        let mut build = Command::new("cargo");
-        assert!(build.args(["build", "--locked", "-p", "raftkv-ledger"]).status().unwrap().success());
+        build_programs();
         if program == ON_0_1 {
             assert!(ledger.shell("cargo build --features released").0);
         }
@@ -142,6 +148,11 @@ fn three_processes_with_tls_are_upgraded_under_load() {
     assert_eq!(cluster.members[2].ask("stop"), "shut down");
     let refused = cluster.spawn("ledger_1", 2).line();
     assert!(refused.contains("cannot go back"), "{refused}");
+
+    let recover =
+        format!("env RECOVER_WITHOUT_TLS=1 \"$CARGO_TARGET_DIR/../debug/ledger_2\" 3 {}", cluster.addresses);
+    let refused = cluster.ledger.spawn(&recover).line();
+    assert!(refused.contains("the recovery is refused"), "two members with TLS still work: {refused}");
 }
 
 #[test]
@@ -199,4 +210,5 @@ fn the_simulation_names_each_mistake() {
         ledger.write("v2.rs", &wrong);
         ledger.fails("RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages' cargo test", &causes);
     }
+    bank::a_lost_payout_is_found(&ledger);
 }

@@ -16,6 +16,9 @@ pub(super) const fn is_operation(number: u32) -> bool {
     number != TIMER && number != TASK
 }
 
+/// The number of the first operation at the end of a run. It is higher than any number in a plan.
+pub(super) const LAST_NUMBERS: u32 = 1_000_000;
+
 /// An entry that has changed the state.
 #[derive(Clone)]
 pub(super) struct Recorded {

@@ -9,7 +9,7 @@
 //! - `apply` has the same effect on all nodes, and a snapshot loses nothing (`reference`, `cause`);
 //! - the new program can take over from the old one after every command (`compatibility`);
 //! - the version rises only when every member has run the new program, and no command loses a field (`reference`);
-//! - every successful command is applied once, and every other one at most once;
+//! - every successful command is applied once, and every other one at most once, also if its idempotency key is repeated (`keys`);
 //! - the clients' history is linearizable (`workload`);
 //! - a timer fires once, not early, and without commands, and the leader's work runs only on the leader (`reference`, `leading`);
 //! - the user's own tasks do not panic, and the user's final check holds once the far timers have fired (`tasks`, `ending`).
@@ -32,6 +32,8 @@ mod compatibility;
 mod ending;
 #[cfg(madsim)]
 mod harsh;
+#[cfg(madsim)]
+mod keys;
 #[cfg(madsim)]
 mod kinds;
 #[cfg(madsim)]

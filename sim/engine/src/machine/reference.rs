@@ -15,6 +15,7 @@ use raft::state_machine::Applied;
 
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
+use super::keys::Keys;
 use super::leaves::differences;
 use super::log::{Log, Recorded, TASK, TIMER, converted, is_operation, state_at};
 use super::other_time::at_other_time;
@@ -49,6 +50,7 @@ struct Known {
 
 pub(super) struct Reference {
     pub(super) test: Arc<Test>,
+    pub(super) keys: Keys,
     context: RunContext,
     founders: BTreeSet<NodeId>,
     invariants: Invariants,
@@ -60,6 +62,7 @@ impl Reference {
         let founders = (1..=context.scenario.nodes).map(|node| NodeId(node.into())).collect();
         Self {
             test,
+            keys: Keys::new(context.seed, context.invariants.clone()),
             context: context.clone(),
             founders,
             invariants: context.invariants.clone(),

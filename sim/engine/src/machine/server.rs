@@ -83,7 +83,8 @@ async fn answer(Server { node, side, reference }: &Server, request: Request) -> 
             Err(reason) => Answer::NotDone(reason.to_string()),
         };
     };
-    match node.call(&reference.calls(number, *side, commands[*side as usize].clone(), seen)).await {
+    let command = reference.calls(number, *side, commands[*side as usize].clone(), seen);
+    match reference.keys.call(node, *side, number, command).await {
         // No command is at position 0, so the checks notice one that no node has applied.
         Ok(response) => Answer::Done(reference.place(number).unwrap_or(0), response.into(), *side),
         Err(RequestError::NotDone(Reason::Encoding(why))) => Answer::Refused(why),

@@ -18,7 +18,7 @@ use raft::machine::raw::Instance;
 
 use super::client::Client;
 use super::kinds;
-use super::log::{Log, is_operation};
+use super::log::{LAST_NUMBERS, Log, is_operation};
 use super::program::{Side, Test, encoded};
 use super::reference::Reference;
 use super::server::{Answer, Request};
@@ -29,9 +29,6 @@ use crate::explain::trace::{Event, Source, hash};
 use crate::plan::Operation;
 use crate::random::Random;
 use crate::report::{Counts, Failure, Witness};
-
-/// The number of the first operation at the end of a run. It is higher than any number in a plan.
-const LAST_NUMBERS: u32 = 1_000_000;
 
 /// One operation of a client.
 struct Recorded {
