@@ -6,7 +6,7 @@ use crate::shell::{Result, Run, between, command, root};
 use crate::tier::Tier;
 
 /// Tests copy these files into crates of their own, and run them there.
-const INPUTS: [&str; 1] = ["sim/tests/tutorial/planted.rs"];
+const INPUTS: [&str; 2] = ["sim/tests/tutorial/outbox.rs", "sim/tests/tutorial/planted.rs"];
 /// The tests in this file are the bodies of macros.
 const MACROS: &str = "sim/engine/src/cli/test.rs";
 

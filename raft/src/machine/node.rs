@@ -125,6 +125,13 @@ impl<M: Machine> Node<M> {
         Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
     }
 
+    /// For the simulator, which starts the member itself. It must have the versions of `M`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_raw(raw: RawNode) -> Self {
+        Self { raw, machine: PhantomData }
+    }
+
     /// Waits until this member votes, no change of the voters is under way, and it has caught up. Then the next member may be stopped.
     ///
     /// With [`Healing`], it also waits until three members vote, or all listed ones if those are fewer. So after a recovery, start the
@@ -372,4 +379,3 @@ impl<M: Machine> Node<M> {
         self.raw.healing_error()
     }
 }
-

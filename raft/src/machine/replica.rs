@@ -24,6 +24,9 @@ pub trait RawObserver: Send + Sync + 'static {
 
     /// The state was replaced by that of a snapshot; `None` if no command was applied before that.
     fn restored(&self, last: Index, after: Option<&Instance>);
+
+    /// The type has panicked at this command, or without one at its deadline. The member stops.
+    fn panicked(&self, _index: Index, _command: Option<&[u8]>, _before: &Instance) {}
 }
 
 /// Applies the log. The state is only in memory: a start rebuilds it from the newest snapshot and the log.
@@ -68,7 +71,9 @@ impl Replica {
         let (shared, index) = (&*self.shared, entry.index);
         let mut is_skipped = false;
         let culprit = || match &entry.payload {
-            Payload::Command(bytes) if matches!(unpack_entry(bytes), Some(Unpacked { content: Content::Timer { .. }, .. })) => {
+            Payload::Command(bytes)
+                if matches!(unpack_entry(bytes), Some(Unpacked { content: Content::Timer { .. }, .. })) =>
+            {
                 "`on_deadline`"
             }
             _ => "`apply`",
@@ -94,6 +99,9 @@ impl Replica {
             }
             Ok((reply, effect))
         });
+        if let Err(Fault::Panicked(_)) = &applied {
+            self.observe_panic(entry);
+        }
         let (reply, effect) = applied.map_err(|fault| match fault {
             Fault::Unsupported(why) => unsupported(format!("cannot apply the entry at {index}"), why),
             // The other members will panic at the same entry.
@@ -129,6 +137,13 @@ impl Replica {
                 observer.switched(&applied, &state.machine);
             }
         }
+    }
+
+    fn observe_panic(&self, entry: &Entry) {
+        let (Some(observer), Payload::Command(bytes)) = (&self.observer, &entry.payload) else { return };
+        let command =
+            unpack_entry(bytes).and_then(|entry| entry.content.command()).map(|(_, command)| command);
+        observer.panicked(entry.index, command, &self.shared.live().state.machine);
     }
 
     /// Rebuilds the state as it was before the current entry. If `apply` is not deterministic, that may fail: the state is then

@@ -39,7 +39,11 @@ async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Re
 }
 
 /// Asks all members at once for their newest version or format.
-pub(super) async fn survey(calls: &Arc<Calls>, within: Duration, question: fn() -> Request<'static>) -> Survey {
+pub(super) async fn survey(
+    calls: &Arc<Calls>,
+    within: Duration,
+    question: fn() -> Request<'static>,
+) -> Survey {
     let members = calls.raft.membership().borrow().configuration.members();
     let ask = |member| {
         let calls = Arc::clone(calls);

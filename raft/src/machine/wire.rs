@@ -205,7 +205,10 @@ mod tests {
         check::<Request<'_>>("machine-4-requests");
         check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {
             let entry = pack_format_4(time_ms, calendar_ms, &content).unwrap();
-            assert!(postcard::take_from_bytes::<(u64, Body<'_>)>(&entry).is_err(), "earlier releases must stop");
+            assert!(
+                postcard::take_from_bytes::<(u64, Body<'_>)>(&entry).is_err(),
+                "earlier releases must stop"
+            );
             entry.to_vec()
         });
         check::<Result<Reply, RequestError>>("machine-1-replies");

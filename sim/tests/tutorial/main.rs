@@ -1,5 +1,5 @@
 //! Follows `docs/tutorial.md`, word for word: makes a crate outside of this repository, runs three nodes, simulates
-//! them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`),
+//! them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`, `outbox.rs`),
 //! and follows `docs/tutorial-upgrade.md`.
 #![cfg(not(madsim))]
 
@@ -11,6 +11,7 @@ const TUTORIAL: &str =
     concat!(include_str!("../../../docs/tutorial.md"), include_str!("../../../docs/tutorial-upgrade.md"));
 const FIRST_FAILURE: &str = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages'";
 const PLANTED: &str = include_str!("planted.rs");
+const OUTBOX: &str = include_str!("outbox.rs");
 
 /// The code blocks of the tutorial, each with the file that was last named before it.
 fn blocks() -> Vec<(&'static str, String)> {
@@ -109,6 +110,46 @@ fn find_the_forgotten_field(tutorial: &Crate) {
     assert_eq!(text.matches("\n1 runs: 1 passed").count(), 3, "the plan from `shrink` was not run");
 }
 
+/// A correct service with tasks and a far timer passes, and the summary says what its runs have not reached.
+fn simulate_tasks(tutorial: &Crate) {
+    let manifest = std::fs::read_to_string(tutorial.path("Cargo.toml")).unwrap();
+    tutorial.write("Cargo.toml", &format!("{manifest}\n[features]\nmistakes = []\n"));
+    tutorial.write("tests/outbox.rs", OUTBOX);
+    let text = tutorial.passes("cargo test --test outbox");
+    let missed: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("    not reached: ")).collect();
+    assert_eq!(missed, ["`Close` never ran", "`Overdraw` never succeeded"]);
+    for word in ["warning", "error", "panicked", "wrong", "unknown", "not done", "beyond repair"] {
+        assert!(!text.contains(word), "a passing run says: {word}");
+    }
+}
+
+/// Each test of `planted.rs` fails, and names its cause. The worker of the outbox is wrong only if the feature reaches the simulator.
+fn explain_planted_mistakes(tutorial: &Crate) {
+    tutorial.write("tests/planted.rs", PLANTED);
+    let cargo = "cargo test --features mistakes --test planted";
+    let (_, text) = tutorial.shell(&format!("{FIRST_FAILURE} {cargo} -- --test-threads 1"));
+    let mistakes: [(&str, &[&str]); 7] = [
+        ("clock", &["`apply` reads a clock", "Use `context.time()`", "`last_day` of the state is "]),
+        ("far_timer", &["a hold was not refunded", "`on_deadline` at 9"]),
+        ("hash_map", &["the state contains a HashMap", "Use BTreeMap"]),
+        ("outbox", &["the test's final check", "each payout was sent"]),
+        (
+            "panic",
+            &["`apply` panicked at tests/planted.rs:", "the account is overdrawn", "command:         -13"],
+        ),
+        ("random_number", &["`apply` uses random numbers", "use `context.random()`"]),
+        ("task", &["a task on n", "have no sockets"]),
+    ];
+    for (module, causes) in mistakes {
+        let replay = format!("{cargo} {module}::simulation\n");
+        let failure = text.split("FAILED ").find(|failure| failure.contains(&replay));
+        let failure = failure.unwrap_or_else(|| panic!("the simulation missed the mistake in `{module}`"));
+        for cause in causes {
+            assert!(failure.contains(cause), "the message for `{module}` does not say: {cause}");
+        }
+    }
+}
+
 /// The second page: simulates a change of the type and its mistakes, and then makes it on the nodes of the first page.
 fn change_the_type(tutorial: &Crate, ports: [u16; 3]) {
     tutorial.write("src/lib.rs", &block("src/lib.rs", "use "));
@@ -168,18 +209,13 @@ fn the_tutorial_works_and_mistakes_are_explained() {
 
     find_the_forgotten_field(&tutorial);
 
-    tutorial.write("tests/planted/main.rs", PLANTED);
     tutorial.write("tests/register.rs", &block("tests/register.rs", "an update was lost"));
-    for (test, causes) in [
-        ("register", ["an update was lost", "The client chose this command when it had read"]),
-        ("planted clock::simulation", ["`apply` reads a clock", "Use `context.time()`"]),
-        ("planted hash_map::simulation", ["the state contains a HashMap", "Use BTreeMap"]),
-        ("planted random_number::simulation", ["`apply` uses random numbers", "use `context.random()`"]),
-        ("planted panic::simulation", ["`apply` panicked", "the account is overdrawn"]),
-    ] {
-        let (_, replay) = tutorial.fails(&format!("{FIRST_FAILURE} cargo test --test {test}"), &causes);
-        assert!(replay.ends_with(&format!("cargo test --test {test}")), "{replay}");
-    }
+    let causes = ["an update was lost", "The client chose this command when it had read"];
+    let (_, replay) = tutorial.fails(&format!("{FIRST_FAILURE} cargo test --test register"), &causes);
+    assert!(replay.ends_with("cargo test --test register"), "{replay}");
+
+    simulate_tasks(&tutorial);
+    explain_planted_mistakes(&tutorial);
 
     change_the_type(&tutorial, ports);
 }

@@ -1,28 +1,79 @@
 //! Types with mistakes, which the simulator must find and explain. The test copies this file into the tutorial's crate.
 
 use std::collections::HashMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft::machine::{Context, Machine};
 use serde::{Deserialize, Serialize};
+
+mod outbox;
 
 mod clock {
     use super::*;
 
     #[derive(Default, Clone, Serialize, Deserialize)]
-    struct Log(Vec<SystemTime>);
+    struct Visits {
+        last_day: u64,
+    }
 
-    impl Machine for Log {
+    impl Machine for Visits {
         type Command = ();
-        type Response = usize;
+        type Response = ();
 
-        fn apply(&mut self, (): (), _: &Context) -> usize {
-            self.0.push(SystemTime::now());
-            self.0.len()
+        fn apply(&mut self, (): (), _: &Context) {
+            self.last_day = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / 86_400;
         }
     }
 
-    raftkv_sim::test!(Log, |_random| ());
+    raftkv_sim::test!(Visits, |_random| ());
+}
+
+mod far_timer {
+    use super::*;
+
+    #[derive(Default, Clone, Serialize, Deserialize)]
+    struct Holds {
+        taken: usize,
+        expiries: Vec<Duration>,
+        refunded: usize,
+    }
+
+    impl Machine for Holds {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, (): (), context: &Context) {
+            self.taken += 1;
+            self.expiries.push(context.time() + Duration::from_secs(15 * 60));
+        }
+
+        fn next_deadline(&self) -> Option<Duration> {
+            self.expiries.first().copied()
+        }
+
+        fn on_deadline(&mut self, context: &Context) {
+            self.expiries.retain(|expiry| *expiry > context.time());
+        }
+    }
+
+    raftkv_sim::test!(
+        Holds,
+        |_random| (),
+        timer = |timer| {
+            let Holds { taken, expiries, refunded } = timer.after;
+            assert_eq!(*taken, expiries.len() + refunded, "a hold was not refunded");
+        }
+    );
+}
+
+mod task {
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        tasks = async |_, _| {
+            tokio::spawn(tokio::net::TcpListener::bind(std::net::SocketAddr::from(([127, 0, 0, 1], 0))));
+        }
+    );
 }
 
 mod hash_map {
@@ -86,5 +137,5 @@ mod panic {
         }
     }
 
-    raftkv_sim::test!(Account, |random| random.range(-10..10));
+    raftkv_sim::test!(Account, |random| random.range(0..2) * 20 - 13);
 }

@@ -26,7 +26,7 @@ use crate::cluster::releases::Releases;
 use crate::context::RunContext;
 use crate::env::disk::SimDisk;
 use crate::plan::{Operation, Plan};
-use crate::report::Failure;
+use crate::report::{Counts, Failure};
 
 /// A simulated application.
 pub trait App: Send + Sync + 'static {
@@ -245,6 +245,11 @@ pub trait Workload: Any + Send + Sync {
 
     /// How many operations succeeded, had no effect, and have an unknown outcome.
     fn counts(&self) -> [u64; 3];
+
+    /// Coverage points of the application's own, with how often the run has hit each.
+    fn reached(&self) -> Counts {
+        Counts::new()
+    }
 
     /// Writes the history of the clients' operations.
     fn write_history(&self, path: &Path) -> io::Result<()>;

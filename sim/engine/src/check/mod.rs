@@ -8,3 +8,4 @@ pub mod conservation;
 pub mod coverage;
 pub mod history;
 pub mod invariants;
+pub(crate) mod reach;

@@ -5,6 +5,8 @@ pub mod commands;
 #[cfg(any(feature = "tools", madsim))]
 pub mod planted;
 pub mod program;
+#[cfg(not(madsim))]
+mod rebuild;
 #[cfg(any(feature = "tools", madsim))]
 pub mod runner;
 #[cfg(any(feature = "tools", madsim))]

@@ -10,6 +10,9 @@ struct Test {
     target: String,
 }
 
+/// The variable in which a test tells the simulator's build of itself the options that choose its features.
+pub(super) const FEATURES: &str = "RAFTKV_SIM_FEATURES";
+
 static TEST: OnceLock<Test> = OnceLock::new();
 
 /// Records that this process runs a command of this test.
@@ -71,7 +74,10 @@ pub fn typed(arguments: &[String]) -> String {
     match TEST.get() {
         Some(Test { function, target }) => {
             let filter = if function == "simulation" { String::new() } else { format!(" {function}") };
-            format!("RAFTKV_SIM='{arguments}' cargo test --test {target}{filter}")
+            let features = std::env::var(FEATURES).unwrap_or_default();
+            let cargo = format!("cargo test {features}");
+            let cargo = cargo.trim_end();
+            format!("RAFTKV_SIM='{arguments}' {cargo} --test {target}{filter}")
         }
         None => {
             let directory = std::env::current_dir().unwrap_or_default();

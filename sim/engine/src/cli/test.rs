@@ -5,29 +5,23 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-#[cfg(not(madsim))]
-use std::process::{Command, Stdio};
+use std::sync::Arc;
 
-use raft::machine::Machine;
+use raft::machine::{Machine, Node};
 
 use crate::cli::program;
+#[cfg(not(madsim))]
+use crate::cli::rebuild::{Features, rebuild};
+use crate::machine::outside::Fake;
 #[cfg(madsim)]
 use crate::machine::program::{Program, Test};
-use crate::machine::{Check, CheckTimer, Draw, Step, Timer};
+use crate::machine::{Check, CheckFinal, CheckTimer, Draw, Outside, StartTasks, Step, Timer};
 use crate::random::Random;
 
 /// The variable with the command to run instead of the default one, such as `replay 17`.
 const COMMAND: &str = "RAFTKV_SIM";
 /// The variable with the number of ordinary runs, if it is not 100.
 const SEEDS: &str = "RAFTKV_SIM_SEEDS";
-
-/// The configuration of the simulator's build. In the repository, all these builds share their files. The file is a
-/// link to `.cargo/madsim.toml`, so that the package contains it.
-#[cfg(not(madsim))]
-const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/madsim.toml");
-/// The flags of that configuration. The user's environment would override them.
-#[cfg(not(madsim))]
-const FLAGS: &str = "--cfg\x1fmadsim";
 
 /// Where a test is. The macro [`test!`](crate::test) fills this in.
 #[derive(Clone, Copy, Debug)]
@@ -52,13 +46,13 @@ impl Place {
     }
 }
 
-/// Runs the simulation. Use [`test!`](crate::test) to call this.
+/// Runs a simulation with these two closures of [`test!`](crate::test).
 pub fn run<M: Machine>(
     place: &Place,
     draw: impl Fn(&mut Random, &M) -> M::Command + Send + Sync + 'static,
     check: impl Fn(&Step<'_, M>) + Send + Sync + 'static,
 ) {
-    run_with_timer(place, draw, check, |_| {});
+    Service::new(draw).check(check).run(place);
 }
 
 /// The same with a check for timers.
@@ -69,18 +63,79 @@ pub fn run_with_timer<M: Machine>(
     check: impl Fn(&Step<'_, M>) + Send + Sync + 'static,
     check_timer: impl Fn(&Timer<'_, M>) + Send + Sync + 'static,
 ) {
-    let (draw, check, check_timer): (_, Check<M>, CheckTimer<M>) =
-        (std::sync::Arc::new(draw), Box::new(check), Box::new(check_timer));
-    #[cfg(madsim)]
-    {
-        let shared = std::sync::Arc::clone(&draw);
-        let on_pods = Some(crate::machine::OnPods::new::<M>(move |random, state| shared(random, state)));
-        let new = Program::new(Some(Box::new(move |random, state| draw(random, state))), check, check_timer);
-        run_here(place, Test { old: None, new, intended: &[], on_pods });
+    Service::new(draw).check(check).timer(check_timer).run(place);
+}
+
+/// The arguments of [`test!`](crate::test). Each named one has a method of that name. `T` is the fake of the outside service.
+#[doc(hidden)]
+pub struct Service<M: Machine, T = ()> {
+    draw: Draw<M>,
+    check: Check<M>,
+    timer: CheckTimer<M>,
+    fake: Arc<Fake<T>>,
+    tasks: Option<Arc<StartTasks>>,
+    final_check: Option<Box<CheckFinal>>,
+}
+
+impl<M: Machine> Service<M> {
+    pub fn new(draw: impl Fn(&mut Random, &M) -> M::Command + Send + Sync + 'static) -> Self {
+        Self {
+            draw: Box::new(draw),
+            check: Box::new(|_| {}),
+            timer: Box::new(|_| {}),
+            fake: Fake::new(|| ()),
+            tasks: None,
+            final_check: None,
+        }
     }
-    #[cfg(not(madsim))]
-    drop((draw, check, check_timer));
-    run_commands(place, &default_commands());
+
+    pub fn outside<T>(self, create: fn() -> T) -> Service<M, T> {
+        let Self { draw, check, timer, tasks, final_check, .. } = self;
+        assert!(tasks.is_none() && final_check.is_none(), "write `outside` before `tasks` and `finally`");
+        Service { draw, check, timer, fake: Fake::new(create), tasks, final_check }
+    }
+}
+
+impl<M: Machine, T: Send + 'static> Service<M, T> {
+    pub fn check(self, check: impl Fn(&Step<'_, M>) + Send + Sync + 'static) -> Self {
+        Self { check: Box::new(check), ..self }
+    }
+
+    pub fn timer(self, check: impl Fn(&Timer<'_, M>) + Send + Sync + 'static) -> Self {
+        Self { timer: Box::new(check), ..self }
+    }
+
+    pub fn tasks<F: Future<Output = ()> + 'static>(
+        self,
+        start: impl Fn(Node<M>, Outside<T>) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let fake = Arc::clone(&self.fake);
+        let tasks: Arc<StartTasks> = Arc::new(move |node, link| {
+            Box::pin(start(Node::from_raw(node), Outside { fake: Arc::clone(&fake), link }))
+        });
+        Self { tasks: Some(tasks), ..self }
+    }
+
+    pub fn finally(self, check: impl Fn(&M, &T) + Send + Sync + 'static) -> Self {
+        let fake = Arc::clone(&self.fake);
+        let final_check: Box<CheckFinal> = Box::new(move |state| {
+            check(state.downcast().expect("a new cluster begins at the newest version"), &fake.lock());
+        });
+        Self { final_check: Some(final_check), ..self }
+    }
+
+    pub fn run(self, place: &Place) {
+        #[cfg(madsim)]
+        {
+            let Self { draw, check, timer, tasks, final_check, .. } = self;
+            let draw = Arc::new(draw);
+            let shared = Arc::clone(&draw);
+            let on_pods = Some(crate::machine::OnPods::new::<M>(move |random, state| shared(random, state)));
+            let new = Program::new(Some(Box::new(move |random, state| draw(random, state))), check, timer);
+            run_here(place, Test { old: None, new, intended: &[], on_pods, tasks, final_check });
+        }
+        run_commands(place, &default_commands());
+    }
 }
 
 /// The arguments of [`upgrade_test!`](crate::upgrade_test).
@@ -119,7 +174,10 @@ impl<Old: Machine, New: Machine> Upgrade<Old, New> {
         {
             let old = Some(Program::new(Some(self.old), Box::new(|_| {}), Box::new(|_| {})));
             let new = Program::new(self.new, self.check, Box::new(|_| {}));
-            run_here(place, Test { old, new, intended: self.intended, on_pods: None });
+            run_here(
+                place,
+                Test { old, new, intended: self.intended, on_pods: None, tasks: None, final_check: None },
+            );
         }
         run_commands(place, &default_commands()[..1]);
     }
@@ -143,9 +201,10 @@ fn default_commands() -> [String; 3] {
 
 /// Builds the test for the simulator, and runs it with each command.
 fn run_commands(place: &Place, defaults: &[String]) {
-    let program = build(place);
+    let (program, features) = build(place);
     for command in commands(place, defaults) {
         let mut simulation = program::command_of_test(&program, &place.function());
+        simulation.env(program::FEATURES, &features);
         match simulation.args(command).current_dir(place.package).status() {
             Ok(status) if status.success() => {}
             Ok(_) => {
@@ -183,39 +242,23 @@ fn run_here(place: &Place, test: Test) {
     }
     program::set_test(&place.function(), place.target);
     let app = crate::machine::app::MachineApp::new(test);
-    let code = super::commands::run_app_with_steps(own, std::sync::Arc::new(app), crate::machine::app::STEPS);
+    let code = super::commands::run_app_with_steps(own, Arc::new(app), crate::machine::app::STEPS);
     // The test harness would print its own result.
     std::process::exit(code.into());
 }
 
-/// The test, built for the simulator.
+/// The test, built for the simulator, and the options that choose its features.
 #[cfg(madsim)]
-fn build(_: &Place) -> PathBuf {
-    std::env::current_exe().unwrap_or_default()
+fn build(_: &Place) -> (PathBuf, String) {
+    (std::env::current_exe().unwrap_or_default(), String::new())
 }
 
-/// Builds the test for the simulator. Returns the program.
+/// Builds the test for the simulator. Returns the program, and the options that choose its features.
 #[cfg(not(madsim))]
-fn build(place: &Place) -> PathBuf {
-    let target = Path::new(place.scratch).parent().unwrap_or(Path::new("target")).join("madsim");
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(place.package).env("CARGO_ENCODED_RUSTFLAGS", FLAGS);
-    cargo.args(["test", "--no-run", "--message-format", "json-render-diagnostics", "--config", CONFIG]);
-    cargo.args(["--profile", "sim", "--test", place.target, "--target-dir"]).arg(target);
-    let output = match cargo.stderr(Stdio::inherit()).output() {
-        Ok(output) => output,
-        Err(error) => panic!("cannot run cargo: {error}"),
-    };
-    let text = String::from_utf8_lossy(&output.stdout);
-    let mut programs = text.lines().filter_map(|line| {
-        let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        let is_test = message["target"]["name"] == place.target;
-        message["executable"].as_str().filter(|_| is_test).map(PathBuf::from)
-    });
-    match programs.next_back() {
-        Some(program) if output.status.success() => program,
-        _ => panic!("the test does not compile for the simulator: see the messages of cargo above"),
-    }
+fn build(place: &Place) -> (PathBuf, String) {
+    let options = Features::of_this_test().options();
+    let target_dir = Path::new(place.scratch).parent().unwrap_or(Path::new("target")).join("madsim");
+    (rebuild(Path::new(place.package), place.target, &options, &target_dir), options.join(" "))
 }
 
 /// Simulates clusters that replicate a [`Machine`], as a test.
@@ -236,31 +279,45 @@ fn build(place: &Place) -> PathBuf {
 /// 2. A closure that draws a command. With a second parameter, it also gets the state that the client read last:
 ///    `|random, queue| …`. That state may be old, as in a real service.
 /// 3. Optionally, a closure that checks each `machine::Step` and panics if it is wrong.
-/// 4. Optionally, `timer = |timer| …`, which does the same for each `machine::Timer`.
 ///
-/// If a run fails, the output names the cause, and the command that replays the run.
+/// These can follow, by name:
+///
+/// | argument | meaning |
+/// |---|---|
+/// | `timer = \|timer\| …` | Checks each `machine::Timer`, as the third argument checks each command. |
+/// | `outside = Provider::default` | Creates your fake of a service outside the cluster. Write it before the next two. Without it, the fake is `()`. |
+/// | `tasks = async \|node, outside\| …` | Your async code. It starts with each process of each member, and crashes with it. It gets the member's [`Node`], and an [`Outside`] that reaches the fake. It can use tokio's `spawn`, timers and channels, but no sockets, files or threads. |
+/// | `finally = \|state, fake\| …` | Checks the end of a run. It is repeated after the faults until it does not panic, so it can say what must happen eventually. |
+///
+/// ```ignore
+/// raftkv_sim::test!(
+///     Bank,
+///     |random| Command::Pay { cents: random.range(1..100) },
+///     outside = BTreeMap::<u64, u64>::new,
+///     tasks = async |node, provider| {
+///         let send = async |id, cents| provider.call(move |sent| drop(sent.insert(id, cents))).await;
+///         node.while_leading(|| pay_out(&node, &send)).await;
+///     },
+///     finally = |bank, sent| assert_eq!(sent.values().sum::<u64>(), bank.paid, "each payout was sent"),
+/// );
+/// ```
+///
+/// If a run fails, the output names the cause, and the command that replays the run. If all pass, it names what they have not reached.
 #[macro_export]
 macro_rules! test {
     ($machine:ty, |$random:pat_param| $command:expr $(, $($checks:tt)*)?) => {
         $crate::test!($machine, |$random, _| $command $(, $($checks)*)?);
     };
-    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, timer = $timer:expr $(,)?) => {
-        $crate::test!($machine, |$random, $state| $command, |_| {}, timer = $timer);
-    };
-    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, $check:expr, timer = $timer:expr $(,)?) => {
+    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr $(, $name:ident = $value:expr)* $(,)?) => {
         #[test]
         fn simulation() {
-            $crate::cli::test::run_with_timer::<$machine>(&$crate::place!(), |$random, $state| $command, $check, $timer);
+            $crate::cli::test::Service::<$machine>::new(|$random, $state| $command)
+                $(.$name($value))*
+                .run(&$crate::place!());
         }
     };
-    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr $(,)?) => {
-        $crate::test!($machine, |$random, $state| $command, |_| {});
-    };
-    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, $check:expr $(,)?) => {
-        #[test]
-        fn simulation() {
-            $crate::cli::test::run::<$machine>(&$crate::place!(), |$random, $state| $command, $check);
-        }
+    ($machine:ty, |$random:pat_param, $state:pat_param| $command:expr, $check:expr $(, $name:ident = $value:expr)* $(,)?) => {
+        $crate::test!($machine, |$random, $state| $command, check = $check $(, $name = $value)*);
     };
 }
 

@@ -1,22 +1,22 @@
 //! A user's [`Machine`](raft::machine::Machine) as an [`App`].
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use madsim::task::JoinHandle;
-use parking_lot::Mutex;
 use raft::clock::BoxFuture;
 use raft::core::{Index, LogId};
 use raft::machine::Options;
 use raft::machine::raw::{Known, Parts, RawNode};
 use raft::node::StopReason;
 
+use super::calendar::CalendarClock;
 use super::program::{Side, Test, encoded};
 use super::reference::{NodeObserver, Reference};
 use super::server::{Server, serve};
 use super::workload::MachineWorkload;
-use super::{harsh, leading};
+use super::{ending, harsh, leading, panics, tasks};
 use crate::app::admin::Admin;
 use crate::app::{App, DurableStore, NoDurableStore, Process, Start, View, Workload, WorkloadSetup};
 use crate::cluster::releases::Releases;
@@ -39,6 +39,7 @@ pub(crate) const STEPS: Steps = |stage, simulation, healed| {
             (Stage::FaultsEnd, _) if is_harsh => harsh::recovery_keeps_all(simulation, reference),
             (Stage::Healed, _) if is_harsh => harsh::all_is_served(simulation, healed).await,
             (Stage::Healed, _) => Box::pin(leading::check(simulation, reference, healed)).await,
+            (Stage::Checked, _) => Box::pin(ending::check(simulation, reference, healed)).await,
             (Stage::BeyondRepair, _) => simulation.workload.check(),
             _ => Ok(()),
         }
@@ -48,19 +49,13 @@ pub(crate) const STEPS: Steps = |stage, simulation, healed| {
 /// Simulated runs of one type.
 pub(crate) struct MachineApp {
     test: Arc<Test>,
-    /// The correct states in the one run of this process.
-    reference: Mutex<Option<Arc<Reference>>>,
+    /// The one run of this process, and its correct states.
+    run: OnceLock<(WorkloadSetup, Arc<Reference>)>,
 }
 
 impl MachineApp {
     pub(crate) fn new(test: Test) -> Self {
-        Self { test: Arc::new(test), reference: Mutex::default() }
-    }
-
-    fn reference(&self, context: &RunContext) -> Arc<Reference> {
-        let mut reference = self.reference.lock();
-        let new = || Arc::new(Reference::new(Arc::clone(&self.test), context));
-        Arc::clone(reference.get_or_insert_with(new))
+        Self { test: Arc::new(test), run: OnceLock::new() }
     }
 }
 
@@ -70,8 +65,10 @@ impl App for MachineApp {
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<Box<dyn Process>, String>> {
-        let Start { context, node, options, environment, .. } = start;
-        let reference = self.reference(&context);
+        let Start { context, node, options, mut environment, .. } = start;
+        environment.clock = Arc::new(CalendarClock::new(environment.clock, &context, node));
+        let (setup, reference) = self.run.get().expect("the workload is created before the nodes").clone();
+        let seed = options.core.seed;
         let side = if context.releases.is_previous(node) { Side::Old } else { Side::New };
         if side == Side::New {
             reference.upgraded(node);
@@ -90,7 +87,12 @@ impl App for MachineApp {
                 .map_err(raft::node::StartError::from);
             let server = Server { node: started.map_err(|error| error.to_string())?, side, reference };
             madsim::task::spawn(leading::work(server.clone(), context.time));
-            let serving = madsim::task::spawn(serve(server.clone(), listener));
+            let mut serving = vec![madsim::task::spawn(serve(server.clone(), listener))];
+            if let Some(start) = &server.reference.test.tasks {
+                let link = tasks::link(setup.clone(), node, seed);
+                let run = tasks::run(Arc::clone(start), server.node.clone(), node, setup, link);
+                serving.push(madsim::task::spawn_local(run));
+            }
             Ok(Box::new(MachineProcess { server, serving }) as Box<dyn Process>)
         })
     }
@@ -113,14 +115,17 @@ impl App for MachineApp {
     }
 
     fn workload(&self, setup: WorkloadSetup) -> Box<dyn Workload> {
-        let reference = self.reference(&setup.context);
+        panics::record();
+        let reference = Arc::new(Reference::new(Arc::clone(&self.test), &setup.context));
+        self.run.get_or_init(|| (setup.clone(), Arc::clone(&reference)));
         Box::new(MachineWorkload::new(reference, setup))
     }
 }
 
 struct MachineProcess {
     server: Server,
-    serving: JoinHandle<()>,
+    /// The client port, and the user's tasks.
+    serving: Vec<JoinHandle<()>>,
 }
 
 impl Process for MachineProcess {
@@ -134,7 +139,7 @@ impl Process for MachineProcess {
 
     fn shut_down(self: Box<Self>) -> BoxFuture<'static, Arc<StopReason>> {
         Box::pin(async move {
-            self.serving.abort();
+            self.serving.iter().for_each(JoinHandle::abort);
             self.server.node.shutdown().await
         })
     }

@@ -3,6 +3,7 @@
 use raft::machine::raw::Instance;
 
 use super::log::{Log, Recorded, converted};
+use super::other_time::at_other_time;
 use super::program::{Effect, Test, encoded, lines};
 use crate::explain::trace::hash;
 use crate::report::{Failure, Witness};
@@ -23,19 +24,10 @@ const COMPLETE: &str = "a snapshot must contain the whole state";
 const FORGOTTEN: &str = "a field is missing in the snapshot: after a restart, the state is not the same as before. Look for a \
                          field with `#[serde(skip)]`, or one that your own `Serialize` leaves out.";
 
-/// Finds out why a node differs from the reference at or before `index`.
-pub(super) fn cause(test: &Test, node: u8, log: &Log, index: u64) -> Failure {
-    let mut machine: Option<Instance> = None;
-    for (_, step) in log.range(..=index) {
-        match examine(test, node, machine, step) {
-            Ok(after) => machine = Some(after),
-            Err(failure) => return failure,
-        }
-    }
-    let text = format!(
-        "the nodes have different states at entry {index}, although `apply` always has the same effect"
-    );
-    Failure::new("state machine safety", text)
+/// Finds out why a node differs from the reference at or before `index`. `None` if the type breaks no rule.
+pub(super) fn cause(test: &Test, node: u8, log: &Log, index: u64) -> Option<Failure> {
+    let mut steps = log.range(..=index);
+    steps.try_fold(None, |machine, (_, step)| examine(test, node, machine, step).map(Some)).err()
 }
 
 /// Returns the state after a step, if the step breaks no rule.
@@ -52,34 +44,42 @@ fn examine(test: &Test, node: u8, before: Option<Instance>, step: &Recorded) -> 
         return Err(Failure::new("the conversion must always do the same", text.to_owned()));
     };
     let machine = before.unwrap_or_else(|| program.initial());
-    let failure = |rule: &str, why: &str, effects: [(&'static str, String); 2]| {
-        let values = [("state", (program.show_state)(&machine)), ("command", program.show_cause(applied))];
-        Failure::new(rule, format!("{why}{}", lines(values.into_iter().chain(effects))))
-    };
-    let effects = |copy: &dyn Fn() -> Instance| -> [Effect; ATTEMPTS] {
-        std::array::from_fn(|_| Effect::again(copy(), applied))
-    };
-    let differs = |effects: &[Effect]| {
-        let other = effects.iter().find(|effect| !effect.is(&effects[0]))?;
-        Some([effects[0].show(program), other.show(program)])
-    };
-    let usual = effects(&|| machine.clone());
-    if let Some([one, other]) = differs(&usual) {
-        return Err(failure(DETERMINISTIC, RANDOM, [("first time", one), ("second time", other)]));
+    let values = || [("state", (program.show_state)(&machine)), ("command", program.show_cause(applied))];
+    let failure =
+        |rule: &str, why: &str, [(name, one), (other_name, other)]: [(&'static str, &Effect); 2]| {
+            let effects = [
+                (name, one.show(program)),
+                (other_name, other.show(program)),
+                ("difference", one.differences(other)),
+            ];
+            Failure::new(rule, format!("{why}{}", lines(values().into_iter().chain(effects))))
+        };
+    let repeat = |apply: &dyn Fn() -> Effect| -> [Effect; ATTEMPTS] { std::array::from_fn(|_| apply()) };
+
+    let [effect, again @ ..] = repeat(&|| Effect::again(machine.clone(), applied));
+    if let Some(other) = again.iter().find(|other| !other.is(&effect)) {
+        return Err(failure(DETERMINISTIC, RANDOM, [("first time", &effect), ("second time", other)]));
     }
     let saved = encoded(&machine);
-    let loaded = effects(&|| program.load(&saved));
-    if let Some([one, other]) = differs(&loaded) {
-        return Err(failure(DETERMINISTIC, ORDER, [("on one node", one), ("on another", other)]));
+    let [loaded, again @ ..] = repeat(&|| Effect::again(program.load(&saved), applied));
+    if let Some(other) = again.iter().find(|other| !other.is(&loaded)) {
+        return Err(failure(DETERMINISTIC, ORDER, [("on one node", &loaded), ("on another", other)]));
     }
-    let [effect, ..] = usual;
-    if !effect.is(&loaded[0]) {
-        let effects = [("usually", effect.show(program)), ("after a restart", loaded[0].show(program))];
+    if !effect.is(&loaded) {
+        let effects = [("usually", &effect), ("after a restart", &loaded)];
         return Err(failure(COMPLETE, FORGOTTEN, effects).seen_in([Witness::Snapshot { node }]));
+    }
+    let later = repeat(&|| at_other_time(|| Effect::again(machine.clone(), applied)));
+    if let Some(other) = later.iter().find(|other| !other.is(&effect)) {
+        return Err(failure(DETERMINISTIC, CLOCK, [("now", &effect), ("on another day", other)]));
     }
     if effect.response != applied.response || hash(&encoded(&effect.after)) != step.state {
         let earlier = format!("response {}", (program.show_response)(&applied.response));
-        return Err(failure(DETERMINISTIC, CLOCK, [("earlier", earlier), ("now", effect.show(program))]));
+        let effects = [("earlier", earlier), ("now", effect.show(program))];
+        return Err(Failure::new(
+            DETERMINISTIC,
+            format!("{CLOCK}{}", lines(values().into_iter().chain(effects))),
+        ));
     }
     Ok(effect.after)
 }

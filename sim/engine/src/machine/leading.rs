@@ -10,9 +10,9 @@ use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, Simulation, WATCH_NS};
 
 const WORK: &str = "the leader's work runs once in each term, and ends with it";
-const FIRES: &str = "a timer fires without commands";
+pub(super) const FIRES: &str = "a timer fires without commands";
 
-/// A run waits only for a deadline that is this near.
+/// A run waits only for a deadline that is this near. At its [end](super::ending), it jumps to the others.
 const AWAITED_MS_MAX: u64 = 5_000;
 /// How long each leader stays if they change meanwhile.
 const TENURE_NS: u64 = 700 * MILLISECOND;

@@ -1,8 +1,8 @@
-//! Follows the single values in a state or a response through a conversion, whose code is unknown.
+//! The single values in a state or a response: compares them, and follows them through a conversion, whose code is unknown.
 //!
-//! It changes one value and converts again. Whatever then differs in the result is where that value has gone.
+//! For that, it changes one value and converts again. Whatever then differs in the result is where that value has gone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rmpv::Value;
 
@@ -24,6 +24,33 @@ pub(super) fn leaves(bytes: &[u8]) -> Leaves {
         leaves.insert(path.to_owned(), leaf);
     });
     leaves
+}
+
+/// Names the first values that differ between two encodings of `whole`, each with its path.
+pub(super) fn differences(whole: &str, one: &[u8], other: &[u8]) -> String {
+    const SHOWN_MAX: usize = 3;
+    let (one, other) = (leaves(one), leaves(other));
+    let show = |leaves: &Leaves, path: &str| match leaves.get(path) {
+        None => "missing".to_owned(),
+        Some(Value::Array(length)) => format!("a collection of {}", length[0]),
+        Some(value) => format!("{:.60}", value.to_string()),
+    };
+    let paths: BTreeSet<&String> = one.keys().chain(other.keys()).collect();
+    // As texts, because a NaN is not equal to itself.
+    let text = |leaves: &Leaves, path: &str| leaves.get(path).map(Value::to_string);
+    let paths: Vec<&String> =
+        paths.into_iter().filter(|path| text(&one, path) != text(&other, path)).collect();
+    let describe = |path: &&String| {
+        let name = if path.is_empty() { whole.to_owned() } else { format!("`{path}` of {whole}") };
+        format!("{name} is {} or {}", show(&one, path), show(&other, path))
+    };
+    let mut parts: Vec<String> = paths.iter().take(SHOWN_MAX).map(describe).collect();
+    match paths.len() {
+        0 => parts.push(format!("the entries of a map in {whole} have another order")),
+        count if count > SHOWN_MAX => parts.push(format!("and {} more", count - SHOWN_MAX)),
+        _ => {}
+    }
+    parts.join("; ")
 }
 
 fn visit(value: &mut Value, path: &str, each: &mut dyn FnMut(&str, &mut Value)) {

@@ -8,6 +8,13 @@ use super::program::{Effect, Test, or_panic};
 
 /// Stands for the number of an operation in the entry of a timer.
 pub(super) const TIMER: u32 = u32::MAX;
+/// The same for a command that one of the user's tasks has called.
+pub(super) const TASK: u32 = u32::MAX - 1;
+
+/// Whether a number is that of a client's operation.
+pub(super) const fn is_operation(number: u32) -> bool {
+    number != TIMER && number != TASK
+}
 
 /// An entry that has changed the state.
 #[derive(Clone)]

@@ -11,14 +11,17 @@
 //! - the version rises only when every member has run the new program, and no command loses a field (`reference`);
 //! - every successful command is applied once, and every other one at most once;
 //! - the clients' history is linearizable (`workload`);
-//! - a timer fires once, not early, and without commands, and the leader's work runs only on the leader (`reference`, `leading`).
+//! - a timer fires once, not early, and without commands, and the leader's work runs only on the leader (`reference`, `leading`);
+//! - the user's own tasks do not panic, and the user's final check holds once the far timers have fired (`tasks`, `ending`).
 //!
 //! Further runs damage any file (`harsh`), or have self-healing members and an operator who errs (`pods`).
 //!
-//! Only `program` knows the user's types. Everything else is compiled once, with this crate.
+//! Only `program` and the test's closures know the user's types. Everything else is compiled once, with this crate.
 
 #[cfg(madsim)]
 pub(crate) mod app;
+#[cfg(madsim)]
+mod calendar;
 #[cfg(madsim)]
 mod cause;
 #[cfg(madsim)]
@@ -26,13 +29,22 @@ mod client;
 #[cfg(madsim)]
 mod compatibility;
 #[cfg(madsim)]
+mod ending;
+#[cfg(madsim)]
 mod harsh;
+#[cfg(madsim)]
+mod kinds;
 #[cfg(madsim)]
 mod leading;
 #[cfg(madsim)]
 mod leaves;
 #[cfg(madsim)]
 mod log;
+#[cfg(madsim)]
+mod other_time;
+pub(crate) mod outside;
+#[cfg(madsim)]
+mod panics;
 #[cfg(madsim)]
 mod pods;
 #[cfg(madsim)]
@@ -42,11 +54,17 @@ mod reference;
 #[cfg(madsim)]
 mod server;
 #[cfg(madsim)]
+mod tasks;
+#[cfg(madsim)]
 mod workload;
 
+use std::pin::Pin;
+
+use raft::machine::raw::{Instance, RawNode};
 use raft::machine::{Context, Machine};
 
 use crate::random::Random;
+pub use outside::{NoAnswer, Outside};
 #[cfg(madsim)]
 pub(crate) use pods::OnPods;
 
@@ -81,3 +99,8 @@ pub(crate) type Draw<M> = Box<dyn Fn(&mut Random, &M) -> <M as Machine>::Command
 pub(crate) type Check<M> = Box<dyn Fn(&Step<'_, M>) + Send + Sync>;
 /// Checks a call at a deadline in the same way.
 pub(crate) type CheckTimer<M> = Box<dyn Fn(&Timer<'_, M>) + Send + Sync>;
+/// Starts the user's tasks in the process of a member.
+pub(crate) type StartTasks =
+    dyn Fn(RawNode, outside::Link) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync;
+/// Checks the last state of a run. Panics if it is not yet as it should be.
+pub(crate) type CheckFinal = dyn Fn(&Instance) + Send + Sync;

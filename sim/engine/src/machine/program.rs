@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::machine::raw::{AppliedCommand, ApplyError, Instance, UnknownFields, Versions};
-use raft::machine::{Context, Machine, decode, encode};
+use raft::machine::{Machine, decode, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, CheckTimer, Draw, Step, Timer};
+use super::leaves::differences;
+use super::{Check, CheckFinal, CheckTimer, Draw, StartTasks, Step, Timer, kinds};
 use crate::random::Random;
 
 /// Which of the two programs of a test.
@@ -25,6 +26,8 @@ type CheckEncoded = dyn Fn(&Instance, &AppliedCommand, &Instance) + Send + Sync;
 /// A program that members can run. Its functions take the values of its newest version.
 pub(crate) struct Program {
     pub(super) versions: Arc<Versions>,
+    /// The names of the variants of its command.
+    pub(super) variants: &'static [&'static str],
     draw: Option<Box<DrawEncoded>>,
     /// Gets the states before and after a command.
     pub(super) check: Box<CheckEncoded>,
@@ -44,19 +47,20 @@ impl Program {
         });
         let check = move |before: &Instance, applied: &AppliedCommand, after: &Instance| {
             if applied.is_timer {
-                let context = &Context::new(applied.index, applied.time);
+                let context = &applied.context();
                 return check_timer(&Timer { before: &*typed(before), context, after: &*typed(after) });
             }
             check(&Step {
                 before: &*typed(before),
                 command: &or_panic(decode(&applied.command)),
-                context: &Context::new(applied.index, applied.time),
+                context: &applied.context(),
                 response: &or_panic(decode(&applied.response)),
                 after: &*typed(after),
             });
         };
         Self {
             versions: Arc::new(Versions::of::<M>()),
+            variants: kinds::variants::<M::Command>(),
             draw,
             check: Box::new(check),
             show_state: |state| show(&*typed::<M>(state)),
@@ -104,6 +108,8 @@ pub(crate) struct Test {
     pub(crate) intended: &'static [&'static str],
     /// The type on an operator's pods, unless this is the test of an upgrade.
     pub(crate) on_pods: Option<super::OnPods>,
+    pub(crate) tasks: Option<Arc<StartTasks>>,
+    pub(crate) final_check: Option<Box<CheckFinal>>,
 }
 
 impl Test {
@@ -184,7 +190,7 @@ pub(super) struct Effect {
 impl Effect {
     /// Applies a command to a state.
     pub(super) fn of(mut state: Instance, applied: &AppliedCommand) -> Result<Self, ApplyError> {
-        let context = Context::new(applied.index, applied.time);
+        let context = applied.context();
         let response = match applied.is_timer {
             true => state.on_deadline(&context).map(|()| Bytes::new()).map_err(ApplyError::Panicked)?,
             false => state.apply(&applied.command, UnknownFields::Refuse, &context)?.into(),
@@ -199,6 +205,15 @@ impl Effect {
 
     pub(super) fn is(&self, other: &Self) -> bool {
         self.response == other.response && encoded(&self.after) == encoded(&other.after)
+    }
+
+    /// Says where two effects differ. The states that a message shows may be cut off before that.
+    pub(super) fn differences(&self, other: &Self) -> String {
+        let states = [self, other].map(|effect| encoded(&effect.after));
+        if states[0] == states[1] {
+            return differences("the response", &self.response, &other.response);
+        }
+        differences("the state", &states[0], &states[1])
     }
 
     pub(super) fn show(&self, program: &Program) -> String {

@@ -1,11 +1,10 @@
 //! The correct states: one copy of the machine that is never restarted and never leaves memory.
 //!
-//! Every command that a node applies is compared with it. If the effect differs, the type breaks one of the rules of
+//! It applies each command [at another time](super::other_time). Every command that a node applies is compared with it.
+//! If the effect differs, the type breaks one of the rules of
 //! [`Machine`](raft::machine::Machine), because all nodes have the same log.
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +15,10 @@ use raft::state_machine::Applied;
 
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
-use super::log::{Log, Recorded, TIMER, converted, state_at};
+use super::leaves::differences;
+use super::log::{Log, Recorded, TASK, TIMER, converted, is_operation, state_at};
+use super::other_time::at_other_time;
+use super::panics;
 use super::program::{Effect, Program, Side, Test, encoded, lines};
 use crate::check::invariants::Invariants;
 use crate::context::RunContext;
@@ -47,7 +49,7 @@ struct Known {
 
 pub(super) struct Reference {
     pub(super) test: Arc<Test>,
-    seed: u64,
+    context: RunContext,
     founders: BTreeSet<NodeId>,
     invariants: Invariants,
     known: Mutex<Known>,
@@ -58,7 +60,7 @@ impl Reference {
         let founders = (1..=context.scenario.nodes).map(|node| NodeId(node.into())).collect();
         Self {
             test,
-            seed: context.seed,
+            context: context.clone(),
             founders,
             invariants: context.invariants.clone(),
             known: Mutex::default(),
@@ -86,6 +88,21 @@ impl Reference {
         Some((deadline.ok()??, last.map_or(0, |(_, applied)| applied.time.as_millis() as u64)))
     }
 
+    /// The hash of the newest state.
+    pub(super) fn state_hash(&self) -> Option<u64> {
+        self.known.lock().log.values().next_back().map(|step| step.state)
+    }
+
+    /// Runs the user's final check on the newest state.
+    pub(super) fn final_check(&self) -> Result<(), Failure> {
+        let Some(check) = &self.test.final_check else { return Ok(()) };
+        let state = self.known.lock().machine.clone().unwrap_or_else(|| self.test.new.initial());
+        panics::catch(|| check(&state)).map_err(|panic| {
+            let state = lines([("state", (self.test.new.show_state)(&state))]);
+            Failure::new("the test's final check", format!("it {panic}{state}"))
+        })
+    }
+
     /// Notes that the work of a leader has begun. Returns false if it had already in this term.
     pub(super) fn begin_work(&self, term: Term) -> bool {
         self.known.lock().worked.insert(term)
@@ -111,6 +128,18 @@ impl Reference {
         numbered
     }
 
+    /// Takes the number of its operation off a command in the log. The command of a task has none.
+    fn take_number(&self, known: &Known, command: &mut Bytes) -> u32 {
+        let Some((own, number)) = command.split_last_chunk() else { return TASK };
+        let number = u32::from_le_bytes(*number);
+        // No command begins with another whole one. In the test of an upgrade, which has no tasks, it may have been translated.
+        if self.test.tasks.is_some() && known.called.get(&number).is_none_or(|called| called.command != own) {
+            return TASK;
+        }
+        command.truncate(own.len());
+        number
+    }
+
     pub(super) fn report(&self, result: Result<(), Failure>) {
         self.invariants.check(|_| result);
     }
@@ -130,10 +159,17 @@ impl Reference {
     fn add_command(&self, known: &mut Known, number: u32, mut applied: AppliedCommand) {
         let program = self.test.owner(applied.version);
         let before = known.machine.take().unwrap_or_else(|| program.initial());
-        let effect = Effect::again(before.clone(), &applied);
+        let effect = at_other_time(|| Effect::again(before.clone(), &applied));
         applied.response = effect.response.clone();
+        if number == TASK {
+            self.context.note(&format!(
+                "entry {} is a task's command: {}",
+                applied.index,
+                program.show_cause(&applied)
+            ));
+        }
         let seen_in =
-            |failure: Failure| failure.seen_in((number != TIMER).then_some(Witness::Operation { number }));
+            |failure: Failure| failure.seen_in(is_operation(number).then_some(Witness::Operation { number }));
         self.report(check_deadlines(program, &before, &applied, &effect.after));
         if let Some(old) =
             self.test.old.as_ref().filter(|old| old.version() == applied.version && !applied.is_timer)
@@ -175,7 +211,7 @@ impl Reference {
         after: &Instance,
     ) -> Result<(), Failure> {
         let program = &self.test.new;
-        let Err(panic) = catch_unwind(AssertUnwindSafe(|| (program.check)(before, applied, after))) else {
+        let Err(panic) = panics::catch(|| (program.check)(before, applied, after)) else {
             return Ok(());
         };
         let values = lines([
@@ -185,13 +221,13 @@ impl Reference {
             ("state after", (program.show_state)(after)),
         ]);
         let outdated = self.outdated(known, number, before).unwrap_or_default();
-        Err(Failure::new("the test's own check", format!("{}{values}{outdated}", message(&*panic))))
+        Err(Failure::new("the test's own check", format!("it {panic}{values}{outdated}")))
     }
 
     /// Explains that a command was drawn for an older state than `before`, if that made a difference.
     fn outdated(&self, known: &Known, number: u32, before: &Instance) -> Option<String> {
         let called = known.called.get(&number).filter(|_| self.test.old.is_none())?;
-        let [_, now] = self.test.commands(self.seed, number, [before; 2]);
+        let [_, now] = self.test.commands(self.context.seed, number, [before; 2]);
         let program = &self.test.new;
         let seen = state_at(&self.test, &known.log, called.seen).unwrap_or_else(|| program.initial());
         (now != called.command).then(|| {
@@ -215,7 +251,7 @@ impl Reference {
             );
             self.invariants.fail(Failure::new("the switch waits for all members", text));
         }
-        let after = converted(&self.test, known.machine.as_ref(), version);
+        let after = at_other_time(|| converted(&self.test, known.machine.as_ref(), version));
         self.record(known, index, None, after);
     }
 }
@@ -237,8 +273,12 @@ fn check_deadlines(
     };
     let next = match after.deadline_ms() {
         Ok(next) => next,
-        Err(panic) => return failure("`next_deadline` must not panic", &panic),
+        Err(_) => return failure("`next_deadline` must not panic", &format!("it {}", panics::last())),
     };
+    if at_other_time(|| after.deadline_ms()) != Ok(next) {
+        let why = "it reads a clock, or something else outside of the state. Compute the deadline in `apply`, from its `Context`.";
+        return failure("`next_deadline` must follow from the state", why);
+    }
     if !applied.is_timer {
         return Ok(());
     }
@@ -257,11 +297,6 @@ fn check_deadlines(
             &format!("the deadline is {:?}", due.map(std::time::Duration::from_millis)),
         ),
     }
-}
-
-fn message(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panicked")
 }
 
 /// Compares one node with the reference.
@@ -292,7 +327,15 @@ impl NodeObserver {
         } else if (!command.is_none_or(is_same) || step.state != hash(&encoded(after)))
             && invariants.broken().is_none()
         {
-            invariants.fail(cause(test, self.node, &known.log, index).seen_in(witness));
+            let failure = cause(test, self.node, &known.log, index).unwrap_or_else(|| {
+                let expected = state_at(test, &known.log, index).map(|state| encoded(&state)).unwrap_or_default();
+                let text = format!(
+                    "the nodes have different states at entry {index}, although `apply` always has the same effect{}",
+                    lines([("difference", differences("the state", &encoded(after), &expected))])
+                );
+                Failure::new("state machine safety", text)
+            });
+            invariants.fail(failure.seen_in(witness));
         }
     }
 }
@@ -302,14 +345,27 @@ impl RawObserver for NodeObserver {
         let (mut known, mut applied) = (self.reference.known.lock(), applied.clone());
         let number = match applied.is_timer {
             true => TIMER,
-            false => bytes::Buf::get_u32_le(
-                &mut applied.command.split_off(applied.command.len() - size_of::<u32>()),
-            ),
+            false => self.reference.take_number(&known, &mut applied.command),
         };
         if !known.log.contains_key(&applied.index) {
             self.reference.add_command(&mut known, number, applied.clone());
         }
         self.compare(&known, applied.index, Some(&applied), after);
+    }
+
+    fn panicked(&self, index: Index, command: Option<&[u8]>, before: &Instance) {
+        let program = self.reference.test.owner(before.version());
+        let (function, cause) = match command {
+            Some(command) => ("apply", (program.show_command)(command)),
+            None => ("on_deadline", "none".to_owned()),
+        };
+        let values = lines([("state before", (program.show_state)(before)), ("command", cause)]);
+        let text = format!(
+            "`{function}` {}{values}\n    A panic stops all members, here at entry {index}. Refuse a command with a response instead.",
+            panics::last()
+        );
+        let failure = Failure::new("the type must not panic", text);
+        self.reference.invariants.fail(failure.seen_in([Witness::Node { node: self.node }]));
     }
 
     fn switched(&self, applied: &Applied, after: &Instance) {

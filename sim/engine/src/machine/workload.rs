@@ -17,16 +17,18 @@ use parking_lot::Mutex;
 use raft::machine::raw::Instance;
 
 use super::client::Client;
-use super::log::{Log, TIMER};
+use super::kinds;
+use super::log::{Log, is_operation};
 use super::program::{Side, Test, encoded};
 use super::reference::Reference;
 use super::server::{Answer, Request};
 use crate::app::{Workload, WorkloadSetup};
+use crate::check::reach::Reach;
 use crate::env::clock::SimClock;
 use crate::explain::trace::{Event, Source, hash};
 use crate::plan::Operation;
 use crate::random::Random;
-use crate::report::{Failure, Witness};
+use crate::report::{Counts, Failure, Witness};
 
 /// The number of the first operation at the end of a run. It is higher than any number in a plan.
 const LAST_NUMBERS: u32 = 1_000_000;
@@ -229,6 +231,19 @@ impl Workload for MachineWorkload {
         self.record.lock().counts
     }
 
+    fn reached(&self) -> Counts {
+        // The other kinds of runs are too few to say what cannot be reached.
+        let scenario = &self.setup.context.scenario;
+        if scenario.harsh || scenario.operator {
+            return Counts::new();
+        }
+        let mut counts = kinds::reached(&self.reference.test.new, &self.reference.log());
+        if self.reference.deadline().is_some() {
+            Reach::TimerLeft.count("", &mut counts);
+        }
+        counts
+    }
+
     fn write_history(&self, path: &Path) -> io::Result<()> {
         let mut text = String::new();
         for (number, Recorded { text: operation, began, end, .. }) in &self.record.lock().operations {
@@ -251,7 +266,7 @@ fn operation(number: u32) -> [Witness; 1] {
 fn calls(log: &Log) -> impl Iterator<Item = (u64, u32)> {
     log.iter()
         .filter_map(|(index, step)| Some((*index, step.call.as_ref()?.0)))
-        .filter(|(_, number)| *number != TIMER)
+        .filter(|(_, number)| is_operation(*number))
 }
 
 /// No command is in the log twice, and none that failed.

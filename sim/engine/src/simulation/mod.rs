@@ -620,7 +620,7 @@ impl Simulation {
             } else {
                 figures.collect()
             },
-            coverage: coverage::of_this_process(),
+            coverage: coverage::of_this_process().into_iter().chain(self.workload.reached()).collect(),
             pairs: self.races.lock().pairs.union(&rules.side_pairs).map(|pair| (pair.clone(), 1)).collect(),
         }
     }

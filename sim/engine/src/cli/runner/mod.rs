@@ -24,7 +24,7 @@ pub use self::arguments::{
     Processes, Run, RunOptions, SeedOrPlan, TIMEOUT_SECONDS, name_of, parse_seconds, parse_seeds,
 };
 use self::child::Outcome;
-use crate::check::coverage;
+use crate::check::{coverage, reach};
 use crate::cli::program;
 use crate::explain::trace::Print;
 use crate::report::{Counts, Report};
@@ -62,6 +62,20 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// A summary of fewer runs does not list the coverage points that were not hit: there are too many.
 const SUMMARY_RUNS_MIN: usize = 50;
 
+/// The figures that the test of a user's type shows. The others judge the library or count the effects of faults, so they would look like
+/// faults of that type.
+const FIGURES_OF_A_TYPE: [&str; 9] = [
+    "crashes",
+    "damaged_files",
+    "elections",
+    "installed_snapshots",
+    "lost_disks",
+    "membership_changes",
+    "recoveries",
+    "replaced_volumes",
+    "steps_of_the_operator",
+];
+
 /// The result of one run: a line of `run --json`.
 #[derive(Debug, Serialize)]
 struct RunLine {
@@ -80,6 +94,7 @@ struct RunLine {
 #[derive(Default)]
 pub struct Totals {
     done: usize,
+    has_plans: bool,
     /// Runs that broke a rule.
     pub violations: usize,
     /// Runs that did not end in time, or whose process was killed.
@@ -120,6 +135,7 @@ pub fn sweep(count: usize, run: impl Fn(usize) -> Run + Sync, sweep: &Sweep) -> 
         };
         let mut totals = totals.lock();
         totals.add(&line);
+        totals.has_plans |= matches!(run.source, SeedOrPlan::Plan(_));
         let failed = totals.failed();
         bar.set_message(format!("{}, {failed} failed", totals.speed(begun.elapsed())));
         if bar.is_hidden() && last_progress.lock().elapsed() >= PROGRESS_INTERVAL {
@@ -214,12 +230,18 @@ impl Totals {
     fn summary(&self, took: Duration, all_coverage: bool) -> String {
         let (done, failed, seconds) = (self.done, self.failed(), took.as_secs_f64());
         let per_process = self.virtual_ns / 1_000_000 / self.process_ms.max(1);
-        let figures = self.figures.iter().map(|(name, count)| format!("{count} {}", name.replace('_', " ")));
+        let is_shown = |name: &str| !program::is_test() || FIGURES_OF_A_TYPE.contains(&name);
+        let figures = self.figures.iter().filter(|(name, _)| is_shown(name));
+        let figures = figures.map(|(name, count)| format!("{count} {}", name.replace('_', " ")));
+        let heading = if program::is_test() { "simulated on purpose: " } else { "" };
+        // A run that fails ends early, and a few plans are not meant to reach everything.
+        let reach =
+            if failed == 0 && !self.has_plans { reach::summary(&self.coverage, done) } else { String::new() };
         // A test of another crate has only the steps of `raft`.
         let has_pairs = !self.pairs.is_empty() && !program::is_test();
         let pairs = if has_pairs { pairs::summary(&self.pairs, all_coverage) } else { String::new() };
         format!(
-            "{done} runs: {} passed, {failed} failed in {seconds:.1} s ({}, {per_process} per process)\n    {}{}{pairs}",
+            "{done} runs: {} passed, {failed} failed in {seconds:.1} s ({}, {per_process} per process)\n    {heading}{}{reach}{}{pairs}",
             done - failed,
             self.speed(took),
             figures.collect::<Vec<_>>().join(", "),

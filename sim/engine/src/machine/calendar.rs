@@ -1,0 +1,58 @@
+//! The date and time of day on a simulated member, from which [`Context::calendar_time`](raft::machine::Context::calendar_time) comes.
+//!
+//! A run lasts about a minute, so it would never see another day. Therefore each one begins seconds before a new year. In some, the
+//! calendars then leap ahead by hours, days or months. Each member's calendar is a little wrong, and follows the faults of its clock.
+
+use std::time::{Duration, SystemTime};
+
+use raft::clock::{BoxFuture, Clock, Monotonic, SharedClock};
+
+use crate::context::RunContext;
+use crate::env::time::VirtualTime;
+use crate::random::Random;
+use crate::simulation::SECOND;
+
+const HOUR_SECONDS: u64 = 3_600;
+/// The beginnings of 2027, of the leap year 2028, and of 2038, in which 32 bits of seconds overflow. In UTC.
+const NEW_YEARS_SECONDS: [u64; 3] = [1_798_761_600, 1_830_297_600, 2_145_916_800];
+/// How far a calendar leaps each time.
+const LEAPS_HOURS: [u64; 6] = [0, 0, 0, 5, 29, 47 * 24 + 7];
+const LEAP_INTERVAL_NS: u64 = SECOND;
+const LEAPS_MAX: u64 = 16;
+
+/// A member's clock with a calendar.
+pub(super) struct CalendarClock {
+    clock: SharedClock,
+    time: VirtualTime,
+    /// What the clock and the calendar showed when the run began.
+    began: (Monotonic, SystemTime),
+    leap_seconds: u64,
+}
+
+impl CalendarClock {
+    pub(super) fn new(clock: SharedClock, context: &RunContext, node: u8) -> Self {
+        let mut random = Random::stream(context.seed, "calendar");
+        let seconds = random.pick(&NEW_YEARS_SECONDS) - random.between(3, 10);
+        let ahead_ns = Random::stream(context.seed, &format!("calendar of n{node}")).below(2 * SECOND);
+        let date = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_nanos(ahead_ns);
+        let reading = Monotonic(context.scenario.clocks[usize::from(node) - 1].offset_ns);
+        let leap_seconds = random.pick(&LEAPS_HOURS) * HOUR_SECONDS;
+        Self { clock, time: context.time.clone(), began: (reading, date), leap_seconds }
+    }
+}
+
+impl Clock for CalendarClock {
+    fn now(&self) -> Monotonic {
+        self.clock.now()
+    }
+
+    fn sleep_until(&self, deadline: Monotonic) -> BoxFuture<'static, ()> {
+        self.clock.sleep_until(deadline)
+    }
+
+    fn calendar_time(&self) -> SystemTime {
+        let (reading, date) = self.began;
+        let leaps = (self.time.now_ns() / LEAP_INTERVAL_NS).min(LEAPS_MAX);
+        date + self.now().since(reading) + Duration::from_secs(leaps * self.leap_seconds)
+    }
+}
