@@ -469,7 +469,7 @@ fn first_data(disk: &dyn Disk, dir: &Path) -> Result<Option<&'static str>, Ident
     for directory in datadir::DATA_FOLDERS {
         let path = dir.join(directory);
         let io = |source| IdentityError::Io { path: path.clone(), source };
-        if disk.exists(&path).map_err(io)? && !disk.list(&path).map_err(io)?.is_empty() {
+        if disk.exists(&path).map_err(io)? && !datadir::is_empty(disk, &path).map_err(io)? {
             return Ok(Some(directory));
         }
     }

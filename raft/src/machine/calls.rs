@@ -3,6 +3,10 @@
 //! A call keeps its session and request number however often it is sent, so repeating it is always safe: see
 //! [`sessions`](super::sessions).
 
+pub(super) mod compare;
+pub(super) mod format;
+pub(super) mod survey;
+
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,14 +17,15 @@ use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::encoding::encode;
-use super::format::{self, LastSurvey};
 use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
+use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{SharedClock, sleep, timeout};
 use crate::core::{Change, Index, NodeId, Reason, RequestError, Term};
 use crate::internal::VoterTarget;
 use crate::node::{ClusterTime, Leadership, RaftHandle};
 use crate::transport::PeerRequest;
+use format::LastSurvey;
 
 /// How many calls may be open between the oldest and the newest. Limits the answers that the replicated state keeps.
 const OPEN_MAX: u64 = 4096;
@@ -35,7 +40,9 @@ pub(super) struct Calls {
     /// How long calls and reads try.
     pub(super) timeout: Duration,
     pub(super) voter_target: Arc<VoterTarget>,
-    pub(super) format_survey: LastSurvey,
+    format_survey: LastSurvey,
+    blocking: SharedBlocking,
+    digest_worker: OnceLock<Arc<dyn Worker>>,
     time: ClusterTime,
     /// Distinguishes this process from earlier ones of the same member.
     process: u64,
@@ -89,6 +96,7 @@ impl Calls {
     pub(super) fn new(
         raft: RaftHandle<Reply>,
         clock: SharedClock,
+        blocking: SharedBlocking,
         process: u64,
         shared: Arc<Shared>,
         timeout: Duration,
@@ -100,6 +108,8 @@ impl Calls {
             timeout,
             voter_target,
             format_survey: LastSurvey::default(),
+            blocking,
+            digest_worker: OnceLock::new(),
             process,
             leadership: raft.leadership(),
             news: Notify::new(),
@@ -209,7 +219,7 @@ impl Calls {
 
     /// Sends a request to the leader until there is a reply. Afterwards, `sent` says whether an attempt without a reply
     /// may have been applied, or may still be.
-    async fn deliver<'a>(
+    pub(super) async fn deliver<'a>(
         &self,
         request: impl Fn() -> Request<'a>,
         sent: &AtomicBool,
@@ -275,8 +285,14 @@ impl Calls {
     async fn perform(&self, request: Request<'_>) -> Result<Reply, RequestError> {
         let changed = match request {
             Request::Append(body) => return self.append(Content::Body(body)).await,
+            Request::AppendKeyed(call) => return self.append(Content::Keyed(call)).await,
             Request::Version => return number_reply(self.shared.versions.newest().number()),
             Request::Format => return number_reply(FORMAT_4.into()),
+            Request::Digest(sample) => {
+                return Box::pin(compare::digest(self, sample))
+                    .await
+                    .map_or(Ok(Reply::Nothing), number_reply);
+            }
             Request::AddMember(id, address) => {
                 self.refuse_if_joining(id, address).await?;
                 self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
@@ -331,7 +347,11 @@ impl Calls {
         self.perform(request).await
     }
 
-    pub(super) fn term(&self) -> Term {
+    fn digest_worker(&self) -> &dyn Worker {
+        &**self.digest_worker.get_or_init(|| self.blocking.worker("digest"))
+    }
+
+    fn term(&self) -> Term {
         self.leadership.borrow().term
     }
 
@@ -446,7 +466,7 @@ fn number_reply(number: u32) -> Result<Reply, RequestError> {
     Ok(Reply::Done(encode(&number).map_err(Reason::Encoding)?.into()))
 }
 
-fn other_version(what: &str, error: &postcard::Error) -> Reason {
+pub(super) fn other_version(what: &str, error: &postcard::Error) -> Reason {
     Reason::Encoding(format!(
         "a member cannot read the {what} of another one ({error}); update the older program"
     ))

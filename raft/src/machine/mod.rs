@@ -1,12 +1,13 @@
 //! Replicates a plain Rust type: the simple way to use this library.
 //!
 //! Implement [`Machine`] for your type, and start a [`Node`] on each member, as on the [front page](crate). [`Node::call`] works on every member, and applies a command once, however often it has to be sent. [`Node::read`] is
-//! linearizable. Both survive crashes and changes of leader.
+//! linearizable. Both survive crashes and changes of leader. [`Node::call_with_key`] extends "once" to your own clients, which may repeat a
+//! request at another member.
 //!
 //! # Limits
 //!
 //! The state is in memory, twice: every snapshot clones it, and the clone is kept to undo a command that panics. Commands
-//! wait for the clone. A start decodes the newest snapshot and applies the log after it. So this is meant for states that
+//! wait for the clone, and for a short-lived third one when the members compare their states. A start decodes the newest snapshot and applies the log after it. So this is meant for states that
 //! are quickly cloned. For larger ones, share parts of the state between clones with [`Arc`](std::sync::Arc) or persistent
 //! collections, or implement [`StateMachine`](crate::state_machine::StateMachine), which can keep its state on disk.
 //!
@@ -58,7 +59,7 @@
 //! go back. `docs/tutorial-upgrade.md` shows how to simulate that first.
 //!
 //! Without a new version, a changed type is not safe in a running cluster. A member stops if it meets a field or a variant that
-//! it does not know, or if its responses differ from those of the majority.
+//! it does not know, or if its responses or its state differ from those of the majority.
 //!
 //! # Changing the members
 //!
@@ -82,8 +83,8 @@ mod calls;
 mod changes;
 mod context;
 mod encoding;
-mod format;
 mod healing;
+mod keys;
 mod life;
 mod members;
 mod metrics;
@@ -95,6 +96,7 @@ pub(crate) mod position;
 pub mod raw;
 mod recovery;
 mod replica;
+mod sample;
 mod sessions;
 mod shared;
 mod state;
@@ -112,6 +114,7 @@ pub use changes::{Change, Changes};
 pub use context::Context;
 pub use encoding::{decode, encode};
 pub use healing::Healing;
+pub use keys::KeyError;
 pub use metrics::Metrics;
 pub use node::Node;
 pub use observer::Observer;
@@ -139,12 +142,12 @@ pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 ///
 /// - No clock: use [`Context::time`] or [`Context::calendar_time`].
 /// - No random numbers: use [`Context::random`].
-/// - No `HashMap` or `HashSet` in the state: their order differs between members. Use `BTreeMap` and `BTreeSet`.
+/// - Nothing may depend on the order of a `HashMap` or `HashSet`, which differs between members. In the state, use `BTreeMap` and `BTreeSet`.
 /// - Nothing outside of `self`, such as files, statics or environment variables.
 /// - All of the state must be serialized. A field with `#[serde(skip)]` is lost at a restart.
 ///
 /// The simulator finds violations and says which rule it was: see `docs/tutorial.md`. In a running cluster, the leader
-/// compares the responses of all members, and a member that differs from a majority stops.
+/// compares the responses of all members, and now and then their states. A member that differs from a majority stops.
 ///
 /// A type needs no cluster to be tested:
 ///
@@ -184,8 +187,16 @@ pub trait Machine: Default + Clone + Serialize + DeserializeOwned + Send + Sync 
     /// applies the log since the last snapshot again, and needs `panic = "unwind"`, which is the default.
     const SKIPS_PANICS: bool = false;
 
-    /// The version before this one. It can be dropped from the program once the cluster has switched, and no backup of that
-    /// version is needed any more.
+    /// For how long the cluster remembers an [idempotency key](Node::call_with_key), at least. Changing it needs no new version, and
+    /// affects only new keys.
+    const KEY_LIFETIME: Duration = Duration::from_secs(10 * 60);
+
+    /// How much memory the idempotency keys may take in each copy of the state. A key counts as its length, that of its encoded response, and
+    /// 200 bytes. Beyond it, calls with new keys are [refused](KeyError::Full).
+    const KEYS_BYTES_MAX: u64 = 64 << 20;
+
+    /// The version before this one. It can be dropped from the program once the cluster has switched, its idempotency keys have
+    /// expired, and no backup of that version is needed any more.
     #[must_use]
     fn previous() -> Option<Previous<Self>> {
         None

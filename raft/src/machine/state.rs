@@ -13,10 +13,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Context;
-use super::encoding::{Misfit, UnknownFields};
+use super::encoding::{UnknownFields, needs_format_4};
+use super::keys::{KeyedCall, KeyedReply, Keys};
 use super::sessions::Sessions;
-use super::versions::{ApplyError, Instance, Versions};
-use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Stamp, Unpacked, unpack_entry};
+use super::versions::{ApplyError, Instance, Response, Versions};
+use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, pack, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
@@ -42,6 +43,7 @@ pub(super) struct State {
     /// The newest format among the applied entries.
     pub(super) format: u8,
     sessions: Sessions,
+    keys: Keys,
     /// A deadline for which the type was called, and that it still names. If the call was undone, also when to repeat it.
     spent: Option<(u64, Option<u64>)>,
     /// Added to positions in the log before a user sees them.
@@ -81,6 +83,13 @@ pub(super) enum Effect {
     None,
     Command(AppliedCommand),
     Switch,
+    /// Nothing, but the state is to be [compared](super::calls::compare).
+    Sample,
+    /// Nothing, but a quorum had this digest at an earlier sample.
+    Verdict {
+        sample: Index,
+        digest: u32,
+    },
 }
 
 /// Why an entry cannot be applied.
@@ -91,10 +100,14 @@ pub(super) enum Fault {
     Panicked(String),
 }
 
-/// The user's type cannot decode its own encoding of the state.
+/// Why a snapshot would not give the state back.
 #[derive(Debug, thiserror::Error)]
-#[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
-pub(super) struct Unreadable(Misfit);
+pub(super) enum Unreadable {
+    #[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
+    ByType(String),
+    #[error("the state has {0}, which raftkv 0.3.0 would lose; update all members")]
+    ByOldRelease(String),
+}
 
 /// What to do with the command in an entry.
 #[derive(Clone, Copy)]
@@ -113,6 +126,7 @@ impl State {
             hash: 0,
             format: 1,
             sessions: Sessions::default(),
+            keys: Keys::default(),
             spent: None,
             index_offset: 0,
             machine: versions.oldest().initial(),
@@ -186,10 +200,16 @@ impl State {
             self.calendar_ms = calendar_ms;
         }
         self.format = self.format.max(format);
+        self.keys.expire(self.time_ms);
         let body = match content {
             Content::Body(body) => body,
             Content::Timer { version } => {
                 return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
+            }
+            Content::Keyed(call) => return self.call_with_key(versions, index, entry, &call, mode),
+            Content::Sample => return Ok((Reply::Nothing, Effect::Sample)),
+            Content::Verdict { sample, digest } => {
+                return Ok((Reply::Nothing, Effect::Verdict { sample, digest }));
             }
         };
         let (version, stamp, command) = match body {
@@ -206,20 +226,50 @@ impl State {
         if let Some(reply) = self.sessions.reply(&stamp) {
             return Ok((reply, Effect::None));
         }
-        // The caller translates it again, because it must know which version answers.
-        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+        if !self.takes_commands_of(versions, version)? {
             return Ok((Reply::Nothing, Effect::None));
+        }
+        let (reply, effect) = self.call(index, entry.slice_ref(command), unknown_fields(format), mode)?;
+        let response = match &effect {
+            Effect::Command(applied) => Some(&applied.response),
+            _ => None,
+        };
+        self.sessions.keep(&stamp, response);
+        Ok((reply, effect))
+    }
+
+    /// If not, the caller translates its command again, because it must know which version answers.
+    fn takes_commands_of(&self, versions: &Versions, version: u32) -> Result<bool, Fault> {
+        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+            return Ok(false);
         }
         if self.version().is_none() {
             versions.get(version).map_err(Fault::Unsupported)?;
         }
-        if let Mode::Skip(panic) = mode {
-            self.answered(index, &stamp, None);
-            let reply =
-                Reply::BadResponse(format!("the command was skipped, because `apply` panicked: {panic}"));
-            return Ok((reply, Effect::None));
+        Ok(true)
+    }
+
+    fn call_with_key(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        entry: &Bytes,
+        call: &KeyedCall<'_>,
+        mode: Mode<'_>,
+    ) -> Result<(Reply, Effect), Fault> {
+        if let Some(reply) = self.keys.reply(call) {
+            return Ok((keyed_reply(&reply), Effect::None));
         }
-        self.call(index, &stamp, entry.slice_ref(command), unknown_fields(format))
+        if !self.takes_commands_of(versions, call.version)? {
+            return Ok((Reply::Nothing, Effect::None));
+        }
+        let (reply, effect) = self.call(index, entry.slice_ref(call.command), UnknownFields::Refuse, mode)?;
+        let Reply::Done(response) = reply else {
+            self.keys.keep(call, self.time_ms, None);
+            return Ok((reply, effect));
+        };
+        let first = self.keys.keep(call, self.time_ms, Some(&response));
+        Ok((keyed_reply(&KeyedReply::First(first)), effect))
     }
 
     /// The state decides whether the deadline has come. So a second entry for the same deadline does nothing.
@@ -266,23 +316,35 @@ impl State {
     fn call(
         &mut self,
         index: Index,
-        stamp: &Stamp,
         command: Bytes,
         unknown: UnknownFields,
+        mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
+        if let Mode::Skip(panic) = mode {
+            self.add_to_hash(index, SKIPPED);
+            let why = format!("the command was skipped, because `apply` panicked: {panic}");
+            return Ok((Reply::BadResponse(why), Effect::None));
+        }
         let applied = self.about_to_apply(index);
-        let (response, reply) = match self.machine.apply(&command, unknown, &applied.context()) {
-            Ok(response) => {
-                let response = Bytes::from(response);
-                (response.clone(), Reply::Done(response))
-            }
-            Err(ApplyError::BadResponse(error)) => (Bytes::new(), Reply::BadResponse(error)),
-            Err(ApplyError::Misfit(misfit)) => {
-                return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
-            }
-            Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
-        };
-        self.answered(index, stamp, Some(&response));
+        let (response, reply) =
+            match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format) {
+                Ok(Response { bytes, digest }) => {
+                    match digest {
+                        Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
+                        None => self.add_to_hash(index, &bytes),
+                    }
+                    let response = Bytes::from(bytes);
+                    (response.clone(), Reply::Done(response))
+                }
+                Err(ApplyError::BadResponse(error)) => {
+                    self.add_to_hash(index, &[]);
+                    (Bytes::new(), Reply::BadResponse(error))
+                }
+                Err(ApplyError::Misfit(misfit)) => {
+                    return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
+                }
+                Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
+            };
         self.forget_spent();
         Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
     }
@@ -298,11 +360,6 @@ impl State {
             response: Bytes::new(),
             is_timer: false,
         }
-    }
-
-    fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
-        self.add_to_hash(index, response.map_or(SKIPPED, |response| &response[..]));
-        self.sessions.keep(stamp, response);
     }
 
     fn add_to_hash(&mut self, index: Index, bytes: &[u8]) {
@@ -344,19 +401,28 @@ impl State {
         }
         if self.format >= FORMAT_4 {
             write_pair(out, "calendar_ms", &self.calendar_ms)?;
+            write_pair(out, "keys", &self.keys)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
         write_pair(out, "hash", &self.hash)?;
         write_pair(out, "sessions", &self.sessions)?;
         write_named(out, if version == 1 { "machine" } else { "state" }).map_err(disk_error)?;
+        out.write_all(&self.encode_machine().map_err(io::Error::other)?)?;
+        out.flush()
+    }
+
+    fn encode_machine(&self) -> Result<Vec<u8>, Unreadable> {
         // The state of a new cluster is never decoded: a start takes the type's default.
         if self.version().is_none() || crate::mutant!("machine-snapshot-unread") {
-            self.machine.write_to(out).map_err(disk_error)?;
-        } else {
-            let encoded = self.machine.encode_readable(unknown_fields(self.format));
-            out.write_all(&encoded.map_err(|misfit| io::Error::other(Unreadable(misfit)))?)?;
+            return self.machine.encode().map_err(Unreadable::ByType);
         }
-        out.flush()
+        let encoded = self.machine.encode_intact().map_err(Unreadable::ByType)?;
+        if self.format < FORMAT_4
+            && let Some(part) = needs_format_4(&encoded)
+        {
+            return Err(Unreadable::ByOldRelease(part));
+        }
+        Ok(encoded)
     }
 
     /// Decodes a snapshot.
@@ -372,6 +438,7 @@ impl State {
                 "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
                 "calendar_ms" => state.calendar_ms = take(&mut rest)?,
+                "keys" => state.keys = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,
                 "sessions" => state.sessions = take(&mut rest)?,
                 "machine" | "state" => break,
@@ -391,6 +458,13 @@ const SKIPPED: &[u8] = b"\xc1skipped";
 
 /// The first byte of a MessagePack map, without its length.
 const MAP: u8 = 0x80;
+
+fn keyed_reply(reply: &KeyedReply) -> Reply {
+    match pack(reply) {
+        Ok(bytes) => Reply::Done(bytes.into()),
+        Err(reason) => Reply::BadResponse(reason.to_string()),
+    }
+}
 
 fn unknown_fields(format: u8) -> UnknownFields {
     if format == 1 { UnknownFields::Warn } else { UnknownFields::Refuse }

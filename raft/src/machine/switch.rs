@@ -7,54 +7,14 @@
 //! A new cluster has no version until its first command. The caller of that command asks in the same way, but does not wait for
 //! silent members: the cluster must work with a majority, and they have no data to lose.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::calls::Calls;
-use super::encoding::decode;
-use super::format::{self, Obstacle};
-use super::wire::{Body, Reply, Request};
+use super::calls::format::{self, Obstacle};
+use super::calls::survey::{SURVEY_PAUSE, survey};
+use super::wire::{Body, Request};
 use crate::clock::{sleep, timeout};
-use crate::core::{NodeId, Reason, RequestError};
-
-/// The pause between two surveys.
-pub(super) const SURVEY_PAUSE: Duration = Duration::from_millis(200);
-
-/// The newest version or format of each member; `None` for one that does not answer.
-type Survey = BTreeMap<NodeId, Option<u32>>;
-
-/// The newest version that a member's program has; `None` if it does not answer in time.
-pub(super) async fn version_of(calls: &Calls, member: NodeId, within: Duration) -> Option<u32> {
-    newest_of(calls, member, within, Request::Version).await
-}
-
-async fn newest_of(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
-    match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
-        Ok(Reply::Done(number)) => decode(&number).ok(),
-        // Its release is older than the question.
-        Err(RequestError::NotDone(Reason::Encoding(_))) => Some(1),
-        _ => None,
-    }
-}
-
-/// Asks all members at once for their newest version or format.
-pub(super) async fn survey(
-    calls: &Arc<Calls>,
-    within: Duration,
-    question: fn() -> Request<'static>,
-) -> Survey {
-    let members = calls.raft.membership().borrow().configuration.members();
-    let ask = |member| {
-        let calls = Arc::clone(calls);
-        (member, tokio::spawn(async move { newest_of(&calls, member, within, question()).await }))
-    };
-    let mut survey = Survey::new();
-    for (member, answer) in members.into_iter().map(ask).collect::<Vec<_>>() {
-        survey.insert(member, answer.await.ok().flatten());
-    }
-    survey
-}
+use crate::core::{NodeId, Reason};
 
 /// Gives a new cluster its version. Returns true if that is 1, which needs no entry.
 pub(super) async fn begin(calls: &Arc<Calls>) -> Result<bool, Reason> {

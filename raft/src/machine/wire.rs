@@ -9,11 +9,12 @@
 //!
 //! 0.1.0 ignores that byte, and stops at a variant that it does not know. Those are written only for types with versions.
 //! 0.2.0 stops at format 3, which is written only for types with deadlines. 0.3.0 stops at format 4, which is written only
-//! [when all members read it](super::format).
+//! [when all members read it](super::calls::format).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::keys::KeyedCall;
 use crate::core::{Index, NodeId, Reason};
 
 /// Unlike format 1, it lets no member skip a field of a command or of the state.
@@ -40,6 +41,11 @@ pub(super) enum Request<'a> {
     Version,
     /// Answer with the newest format that the program reads.
     Format,
+    /// Answer with the digest of the [sample](Content::Sample) at this entry.
+    Digest(Index),
+    /// Append this call to the log, and answer when it is applied.
+    #[serde(borrow)]
+    AppendKeyed(KeyedCall<'a>),
 }
 
 impl<'a> Request<'a> {
@@ -47,6 +53,7 @@ impl<'a> Request<'a> {
     pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
         match self {
             Self::Append(body) => body.command(),
+            Self::AppendKeyed(call) => Some((call.version, call.command)),
             _ => None,
         }
     }
@@ -116,6 +123,13 @@ pub(super) enum Content<'a> {
     Body(Body<'a>),
     /// Advances the time, and calls the type if its deadline has come and the state has this version.
     Timer { version: u32 },
+    /// Each member keeps its state as it is here, to [compare](super::calls::compare) it.
+    Sample,
+    /// A quorum has this digest for a sample. A member that has another one stops.
+    Verdict { sample: Index, digest: u32 },
+    /// A call with an idempotency key.
+    #[serde(borrow)]
+    Keyed(KeyedCall<'a>),
 }
 
 impl<'a> Content<'a> {
@@ -123,6 +137,7 @@ impl<'a> Content<'a> {
     pub(super) fn command(&self) -> Option<(u32, &'a [u8])> {
         match self {
             Self::Body(body) => body.command(),
+            Self::Keyed(call) => Some((call.version, call.command)),
             _ => None,
         }
     }
@@ -178,7 +193,7 @@ pub enum Reply {
     Nothing,
     /// The session with this id is open.
     Opened(Index),
-    /// The command was applied. Contains the encoded response.
+    /// The command was applied. Contains the encoded response; for a call with a key, a reply of its own.
     Done(Bytes),
     /// The command has no response, because that cannot be encoded or `apply` panicked.
     BadResponse(String),
@@ -201,8 +216,11 @@ mod tests {
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        check_before("machine-2-requests", &["Format"], |request: Request<'_>| pack(&request).unwrap());
+        check_before("machine-2-requests", &["Format", "Digest", "AppendKeyed"], |request: Request<'_>| {
+            pack(&request).unwrap()
+        });
         check::<Request<'_>>("machine-4-requests");
+        check::<crate::machine::keys::KeyedReply>("machine-4-replies");
         check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {
             let entry = pack_format_4(time_ms, calendar_ms, &content).unwrap();
             assert!(

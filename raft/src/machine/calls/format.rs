@@ -10,15 +10,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::calls::Calls;
-use super::switch::{SURVEY_PAUSE, survey};
-use super::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
+use super::Calls;
+use super::survey::{SURVEY_PAUSE, survey};
 use crate::clock::{sleep, unix_ms};
 use crate::core::{NodeId, Reason, Term};
+use crate::machine::encoding::needs_format_4;
+use crate::machine::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
 
 /// Why the leader writes an older format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Obstacle {
+pub(in crate::machine) enum Obstacle {
     #[error("member {} runs a release of raftkv before 0.4.0: update it", .0.0)]
     OldRelease(NodeId),
     #[error("member {} does not answer: start it, or remove it", .0.0)]
@@ -43,17 +44,33 @@ fn permission(calls: &Calls) -> Option<Result<(), Obstacle>> {
 /// On the leader: encodes an entry in the newest format that all members read, and stamps it with the time.
 pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason> {
     let time_ms = calls.stamp_time();
-    match (permission(calls), content) {
-        (Some(Ok(())), _) => pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content),
+    let permission = permission(calls);
+    if permission == Some(Ok(())) {
+        return pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content);
+    }
+    let refuse = |what: &str| match permission {
+        Some(Err(obstacle)) => {
+            Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
+        }
         // The caller tries again.
-        (None, _) if calls.shared.version().is_none() => Err(Reason::NotEstablished),
-        (_, Content::Body(body)) => pack_entry(time_ms, body),
-        (_, Content::Timer { version }) => pack_timer(time_ms, *version),
+        _ => Reason::NotEstablished,
+    };
+    if permission.is_none() && calls.shared.version().is_none() {
+        return Err(Reason::NotEstablished);
+    }
+    if let Some(part) = content.command().and_then(|(_, command)| needs_format_4(command)) {
+        return Err(refuse(&part));
+    }
+    match content {
+        Content::Body(body) => pack_entry(time_ms, body),
+        Content::Timer { version } => pack_timer(time_ms, *version),
+        Content::Keyed(_) => Err(refuse("an idempotency key")),
+        Content::Sample | Content::Verdict { .. } => Err(refuse("comparing the states")),
     }
 }
 
 /// On the leader: asks the members once, unless it may write format 4 already.
-pub(super) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
+pub(in crate::machine) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
     if permission(calls) == Some(Ok(())) {
         return Ok(());
     }
@@ -79,7 +96,7 @@ pub(super) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
 }
 
 /// On a leader whose state is current: asks the members until all read format 4.
-pub(super) async fn raise(calls: &Arc<Calls>) {
+pub(in crate::machine) async fn raise(calls: &Arc<Calls>) {
     let mut logged = None;
     while let Err(obstacle) = ask(calls).await {
         if logged.replace(obstacle) != Some(obstacle) {
