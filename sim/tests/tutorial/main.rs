@@ -125,7 +125,7 @@ fn simulate_tasks(tutorial: &Crate) {
 
 /// Each test of `planted.rs` fails, and names its cause. The worker of the outbox is wrong only if the feature reaches the simulator.
 fn explain_planted_mistakes(tutorial: &Crate) {
-    tutorial.write("tests/planted/main.rs", PLANTED);
+    tutorial.write("tests/planted.rs", PLANTED);
     let cargo = "cargo test --features mistakes --test planted";
     let (_, text) = tutorial.shell(&format!("{FIRST_FAILURE} {cargo} -- --test-threads 1"));
     let mistakes: [(&str, &[&str]); 7] = [
@@ -135,11 +135,7 @@ fn explain_planted_mistakes(tutorial: &Crate) {
         ("outbox", &["the test's final check", "each payout was sent"]),
         (
             "panic",
-            &[
-                "`apply` panicked at tests/planted/main.rs:",
-                "the account is overdrawn",
-                "command:         -13",
-            ],
+            &["`apply` panicked at tests/planted.rs:", "the account is overdrawn", "command:         -13"],
         ),
         ("random_number", &["`apply` uses random numbers", "use `context.random()`"]),
         ("task", &["a task on n", "have no sockets"]),

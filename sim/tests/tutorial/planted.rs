@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use raft::machine::{Context, Machine};
 use serde::{Deserialize, Serialize};
 
-#[path = "../outbox.rs"]
 mod outbox;
 
 mod clock {
@@ -57,16 +56,24 @@ mod far_timer {
         }
     }
 
-    raftkv_sim::test!(Holds, |_random| (), timer = |timer| {
-        let Holds { taken, expiries, refunded } = timer.after;
-        assert_eq!(*taken, expiries.len() + refunded, "a hold was not refunded");
-    });
+    raftkv_sim::test!(
+        Holds,
+        |_random| (),
+        timer = |timer| {
+            let Holds { taken, expiries, refunded } = timer.after;
+            assert_eq!(*taken, expiries.len() + refunded, "a hold was not refunded");
+        }
+    );
 }
 
 mod task {
-    raftkv_sim::test!(counter::Counter, |_random| 1, tasks = async |_, _| {
-        tokio::spawn(tokio::net::TcpListener::bind(std::net::SocketAddr::from(([127, 0, 0, 1], 0))));
-    });
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        tasks = async |_, _| {
+            tokio::spawn(tokio::net::TcpListener::bind(std::net::SocketAddr::from(([127, 0, 0, 1], 0))));
+        }
+    );
 }
 
 mod hash_map {
