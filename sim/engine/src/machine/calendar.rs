@@ -6,10 +6,13 @@
 use std::time::{Duration, SystemTime};
 
 use raft::clock::{BoxFuture, Clock, Monotonic, SharedClock};
+use raft::machine::raw::AppliedCommand;
 
+use super::log::Log;
 use crate::context::RunContext;
 use crate::env::time::VirtualTime;
 use crate::random::Random;
+use crate::report::Failure;
 use crate::simulation::SECOND;
 
 const HOUR_SECONDS: u64 = 3_600;
@@ -55,4 +58,16 @@ impl Clock for CalendarClock {
         let leaps = (self.time.now_ns() / LEAP_INTERVAL_NS).min(LEAPS_MAX);
         date + self.now().since(reading) + Duration::from_secs(leaps * self.leap_seconds)
     }
+}
+
+/// The next command after `log` has a date, and none before that of the last one.
+pub(super) fn check_date(log: &Log, next: &AppliedCommand) -> Result<(), Failure> {
+    let last = log.values().rev().find_map(|step| step.call.as_ref());
+    let before = last.map_or(SystemTime::UNIX_EPOCH, |(_, applied)| applied.context().calendar_time());
+    let now = next.context().calendar_time();
+    if now >= before && now > SystemTime::UNIX_EPOCH {
+        return Ok(());
+    }
+    let text = format!("entry {} has {now:?}, after {before:?}", next.index);
+    Err(Failure::new("the calendar time is known, and never goes back", text))
 }

@@ -13,6 +13,7 @@ use raft::core::{Index, NodeId, Term};
 use raft::machine::raw::{AppliedCommand, Instance, RawObserver};
 use raft::state_machine::Applied;
 
+use super::calendar::check_date;
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
 use super::keys::Keys;
@@ -173,6 +174,7 @@ impl Reference {
         }
         let seen_in =
             |failure: Failure| failure.seen_in(is_operation(number).then_some(Witness::Operation { number }));
+        self.report(check_date(&known.log, &applied).map_err(seen_in));
         self.report(check_deadlines(program, &before, &applied, &effect.after));
         if let Some(old) =
             self.test.old.as_ref().filter(|old| old.version() == applied.version && !applied.is_timer)
