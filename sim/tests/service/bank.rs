@@ -113,9 +113,8 @@ fn clients_that_repeat_their_requests_get_each_booked_once() {
     let address = || format!("127.0.0.1:{}", testkit::ports::free_port());
     let peers = NAMES.map(|name| format!("{name}={}", address())).join(" ");
     let api = Api { addresses: NAMES.map(|_| address()), attempts: 0.into(), interrupted: 0.into() };
-    let start = |at: usize| {
-        dir.spawn(&format!("\"$CARGO_TARGET_DIR/../debug/bank\" {} {} {peers}", NAMES[at], api.addresses[at]))
-    };
+    let program = dir.target.with_file_name("debug/bank");
+    let start = |at: usize| dir.spawn(&format!("{program:?} {} {} {peers}", NAMES[at], api.addresses[at]));
     let mut members = [0, 1, 2].map(|at| Some(start(at)));
     let rounds = book_under_kills(&api, &mut members, start);
     let interrupted = api.interrupted.load(Ordering::Relaxed);
