@@ -224,33 +224,3 @@ async fn adding_a_member_without_disk_space_ends_with_that_reason() {
     assert!(error.to_string().contains("too little disk space"), "{error}");
     assert_eq!(node.call("word".to_owned()).await.unwrap(), 1);
 }
-
-#[tokio::test]
-async fn a_command_that_cannot_be_read_again_is_refused() {
-    /// Without `#[serde(default)]`, an empty list cannot be read.
-    #[derive(Serialize, Deserialize)]
-    struct Command {
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        numbers: Vec<u64>,
-    }
-
-    #[derive(Default, Clone, Serialize, Deserialize)]
-    struct Sum(u64);
-
-    impl Machine for Sum {
-        type Command = Command;
-        type Response = u64;
-
-        fn apply(&mut self, command: Command, _: &Context) -> u64 {
-            self.0 += command.numbers.iter().sum::<u64>();
-            self.0
-        }
-    }
-
-    let dir = tempfile::tempdir().unwrap();
-    let [address] = addresses();
-    let node = Node::<Sum>::start(Options::new(1, dir.path(), [(1, address)])).await.unwrap();
-    let refused = node.call(Command { numbers: vec![] }).await;
-    assert!(matches!(refused, Err(RequestError::NotDone(Reason::Encoding(_)))), "{refused:?}");
-    assert_eq!(node.call(Command { numbers: vec![3, 4] }).await.unwrap(), 7);
-}

@@ -5,12 +5,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use proptest::collection::{btree_map, hash_map, hash_set, vec};
-use proptest::option::of as maybe;
-use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 use raft::clock::{RealClock, sleep};
+use raft::core::SplitMix64;
 use raft::machine::Previous;
 
 use super::*;
@@ -75,32 +71,63 @@ enum Shape {
     Flat(Flat),
 }
 
-fn shapes() -> impl Strategy<Value = Shape> {
-    let small = || maybe(maybe(0..9_u8));
-    let leaf = prop_oneof![
-        Just(Shape::UnitVariant),
-        any::<(i8, i16, i32, i64)>().prop_map(|(a, b, c, d)| Shape::Signed(a, b, c, d)),
-        any::<(u8, u16, u32, u64)>().prop_map(|(a, b, c, d)| Shape::Unsigned(a, b, c, d)),
-        any::<(i128, u128)>().prop_map(|(a, b)| Shape::Wide(a, b)),
-        any::<((f32, f64), bool, char, String)>().prop_map(|(floats, flag, letter, text)| {
-            Shape::Scalars { floats, flag, letter, bytes: text.clone().into(), text }
-        }),
-        maybe(maybe(Just(()))).prop_map(|unit| Shape::Structs(Pair(Unit, unit.map(Newtype)))),
-        hash_set(small(), 0..4).prop_map(Shape::Set),
-        (0..512_u64).prop_map(|number| Shape::Untagged(Untagged::Large(number))),
-        maybe(maybe("a?")).prop_map(|name| Shape::Untagged(Untagged::Patch { name })),
-        (btree_map("[a-c]", maybe(maybe(any::<bool>())), 0..3), "t{0,3}")
-            .prop_map(|(rest, tag)| Shape::Flat(Flat { rest, tag })),
-    ];
-    leaf.prop_recursive(3, 12, 3, move |inner| {
-        let nested = || maybe(maybe(inner.clone().prop_map(Box::new)));
-        prop_oneof![
-            maybe(nested()).prop_map(Shape::Options),
-            nested().prop_map(|inner| Shape::Tagged(Tagged::Inner { inner })),
-            vec(inner.clone(), 0..3).prop_map(Shape::List),
-            hash_map(small(), inner.clone(), 0..3).prop_map(Shape::Map),
-        ]
-    })
+/// Draws values from a seed.
+struct Draw(SplitMix64);
+
+impl Draw {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0.below(bound)
+    }
+
+    /// A number of any length, so that each width of the encoding occurs.
+    fn bits(&mut self) -> i64 {
+        self.0.next_u64() as i64 >> self.below(64)
+    }
+
+    /// `None`, `Some(None)` or the value.
+    fn nested<T>(&mut self, value: T) -> Option<Option<T>> {
+        match self.below(3) {
+            0 => None,
+            1 => Some(None),
+            _ => Some(Some(value)),
+        }
+    }
+
+    fn leaf(&mut self) -> Shape {
+        let (bits, text) = (self.bits(), "é".repeat(self.below(3) as usize * 20));
+        match self.below(10) {
+            0 => Shape::UnitVariant,
+            1 => Shape::Signed(bits as i8, bits as i16, bits as i32, bits),
+            2 => Shape::Unsigned(bits as u8, bits as u16, bits as u32, bits as u64),
+            3 => Shape::Wide(i128::from(bits) << self.below(65), bits as u128),
+            4 => Shape::Scalars {
+                floats: (bits as f32 / 3.0, bits as f64 / 3.0),
+                flag: bits > 0,
+                letter: char::from_u32(self.below(0x11_0000) as u32).unwrap_or_default(),
+                bytes: text.clone().into(),
+                text,
+            },
+            5 => Shape::Structs(Pair(Unit, self.nested(()).map(Newtype))),
+            6 => Shape::Set((0..4).map(|number| self.nested(number)).collect()),
+            7 => Shape::Untagged(Untagged::Large(self.below(512))),
+            8 => Shape::Untagged(Untagged::Patch { name: self.nested(text) }),
+            _ => Shape::Flat(Flat { rest: [("a".to_owned(), self.nested(true))].into(), tag: text }),
+        }
+    }
+
+    fn shape(&mut self, depth: u8) -> Shape {
+        if depth == 0 || self.below(3) == 0 {
+            return self.leaf();
+        }
+        let (one, other) = (self.shape(depth - 1), self.shape(depth - 1));
+        match self.below(5) {
+            0 => Shape::Options(Some(self.nested(Box::new(one)))),
+            1 => Shape::Options(None),
+            2 => Shape::Tagged(Tagged::Inner { inner: self.nested(Box::new(one)) }),
+            3 => Shape::List(vec![one, other]),
+            _ => Shape::Map([(self.nested(1), one), (self.nested(2), other)].into()),
+        }
+    }
 }
 
 impl Shape {
@@ -179,11 +206,11 @@ impl Machine for Shelf<2> {
 /// Sends drawn values, and adds those that arrive to `kept`.
 async fn send<M: Machine<Command = Command, Response = Shape>>(
     node: &Node<M>,
-    runner: &mut TestRunner,
+    draw: &mut Draw,
     kept: &mut Vec<Shape>,
 ) {
     for _ in 0..100 {
-        let shape = shapes().new_tree(runner).unwrap().current();
+        let shape = draw.shape(3);
         match node.call(Command::Keep(shape.clone())).await {
             Ok(response) => {
                 assert_eq!(response, shape);
@@ -199,7 +226,9 @@ async fn send<M: Machine<Command = Command, Response = Shape>>(
 
 #[tokio::test]
 async fn every_shape_survives_a_call_a_snapshot_an_upgrade_and_a_backup_or_is_refused() {
-    let (cluster, mut runner, mut kept) = (Cluster::of::<2>(), TestRunner::deterministic(), Vec::new());
+    let cluster = Cluster::of::<2>();
+    let mut draw = Draw(SplitMix64::new(1));
+    let mut kept = Vec::new();
     let options = |id| {
         let mut options = cluster.options(id);
         options.raft.snapshot_entries = 60;
@@ -207,20 +236,20 @@ async fn every_shape_survives_a_call_a_snapshot_an_upgrade_and_a_backup_or_is_re
     };
     let (one, two) =
         tokio::try_join!(Node::<Shelf<1>>::start(options(1)), Node::<Shelf<1>>::start(options(2))).unwrap();
-    send(&one, &mut runner, &mut kept).await;
+    send(&one, &mut draw, &mut kept).await;
     two.read(|_| ()).await.unwrap();
     two.raft().snapshot().await.unwrap();
     two.shutdown().await;
 
     // Its commands and responses are translated.
     let two = Node::<Shelf<2>>::start(options(2)).await.unwrap();
-    send(&two, &mut runner, &mut kept).await;
+    send(&two, &mut draw, &mut kept).await;
     one.shutdown().await;
     let one = Node::<Shelf<2>>::start(options(1)).await.unwrap();
     while one.version().await.unwrap() < 2 {
         sleep(&RealClock, Duration::from_millis(20)).await;
     }
-    send(&one, &mut runner, &mut kept).await;
+    send(&one, &mut draw, &mut kept).await;
     assert_eq!(two.read(|shelf| shelf.shapes.clone()).await.unwrap(), kept);
     assert!((200..300).contains(&kept.len()), "most values arrive, and some are refused");
 
