@@ -126,10 +126,7 @@ impl<M: Machine> Node<M> {
         Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
     }
 
-    /// For the simulator, which starts the member itself. It must have the versions of `M`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn from_raw(raw: RawNode) -> Self {
+    pub(crate) fn from_raw(raw: RawNode) -> Self {
         Self { raw, machine: PhantomData }
     }
 

@@ -111,7 +111,7 @@ impl<M: Machine, T: Send + 'static> Service<M, T> {
     ) -> Self {
         let fake = Arc::clone(&self.fake);
         let tasks: Arc<StartTasks> = Arc::new(move |node, link| {
-            Box::pin(start(Node::from_raw(node), Outside { fake: Arc::clone(&fake), link }))
+            Box::pin(start(raft::internal::typed_node(node), Outside { fake: Arc::clone(&fake), link }))
         });
         Self { tasks: Some(tasks), ..self }
     }

@@ -9,7 +9,11 @@ use rmpv::Value;
 /// The numbers, strings and the like in a value, by their paths with dots. Also the length of each collection, as an array.
 pub(super) type Leaves = BTreeMap<String, Value>;
 
-pub(super) fn parse(mut bytes: &[u8]) -> Value {
+const NESTED_OPTIONS: &[u8] = &[0xc1];
+
+pub(super) fn parse(bytes: &[u8]) -> Value {
+    // An encoding with nested options begins with a byte that MessagePack does not use.
+    let mut bytes = bytes.strip_prefix(NESTED_OPTIONS).unwrap_or(bytes);
     rmpv::decode::read_value(&mut bytes).unwrap_or(Value::Nil)
 }
 
@@ -92,6 +96,8 @@ fn variations(leaf: &Value) -> Vec<Value> {
 /// An old value and its conversion.
 pub(super) struct Converted<'a> {
     old: Value,
+    /// What its encoding has before the value.
+    prefix: &'static [u8],
     pub(super) old_leaves: Leaves,
     new_leaves: Leaves,
     /// `None` if the bytes are not valid.
@@ -100,14 +106,15 @@ pub(super) struct Converted<'a> {
 
 impl<'a> Converted<'a> {
     pub(super) fn new(old: &[u8], convert: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Self> {
-        Some(Self { old: parse(old), old_leaves: leaves(old), new_leaves: leaves(&convert(old)?), convert })
+        let prefix = if old.starts_with(NESTED_OPTIONS) { NESTED_OPTIONS } else { &[] };
+        Some(Self { old: parse(old), prefix, old_leaves: leaves(old), new_leaves: leaves(&convert(old)?), convert })
     }
 
     /// The paths in the result that depend on an old leaf; `None` if the leaf cannot be varied.
     pub(super) fn targets(&self, path: &str) -> Option<Vec<String>> {
         let mut targets = None;
         for variation in variations(self.old_leaves.get(path)?) {
-            let (mut varied, mut bytes) = (self.old.clone(), Vec::new());
+            let (mut varied, mut bytes) = (self.old.clone(), self.prefix.to_vec());
             visit(&mut varied, "", &mut |at, value| {
                 if at == path {
                     *value = variation.clone();
