@@ -13,8 +13,10 @@ use raft::core::{Index, NodeId, Term};
 use raft::machine::raw::{AppliedCommand, Instance, RawObserver};
 use raft::state_machine::Applied;
 
+use super::calendar::check_date;
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
+use super::keys::Keys;
 use super::leaves::differences;
 use super::log::{Log, Recorded, TASK, TIMER, converted, is_operation, state_at};
 use super::other_time::at_other_time;
@@ -49,6 +51,7 @@ struct Known {
 
 pub(super) struct Reference {
     pub(super) test: Arc<Test>,
+    pub(super) keys: Keys,
     context: RunContext,
     founders: BTreeSet<NodeId>,
     invariants: Invariants,
@@ -60,6 +63,7 @@ impl Reference {
         let founders = (1..=context.scenario.nodes).map(|node| NodeId(node.into())).collect();
         Self {
             test,
+            keys: Keys::new(context.seed, context.invariants.clone()),
             context: context.clone(),
             founders,
             invariants: context.invariants.clone(),
@@ -170,6 +174,7 @@ impl Reference {
         }
         let seen_in =
             |failure: Failure| failure.seen_in(is_operation(number).then_some(Witness::Operation { number }));
+        self.report(check_date(&known.log, &applied).map_err(seen_in));
         self.report(check_deadlines(program, &before, &applied, &effect.after));
         if let Some(old) =
             self.test.old.as_ref().filter(|old| old.version() == applied.version && !applied.is_timer)
