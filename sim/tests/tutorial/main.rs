@@ -128,9 +128,9 @@ fn explain_planted_mistakes(tutorial: &Crate) {
     tutorial.write("tests/planted.rs", PLANTED);
     let cargo = "cargo test --features mistakes --test planted";
     let (_, text) = tutorial.shell(&format!("{FIRST_FAILURE} {cargo} -- --test-threads 1"));
-    let mistakes: [(&str, &[&str]); 7] = [
+    let mistakes: [(&str, &[&str]); 8] = [
         ("clock", &["`apply` reads a clock", "Use `context.time()`", "`last_day` of the state is "]),
-        ("far_timer", &["a hold was not refunded", "`on_deadline` at 9"]),
+        ("far_timer", &["a hold was not refunded", "`on_deadline` at 9", "`expiries` of the state is "]),
         ("hash_map", &["the state contains a HashMap", "Use BTreeMap"]),
         ("outbox", &["the test's final check", "each payout was sent"]),
         (
@@ -138,7 +138,8 @@ fn explain_planted_mistakes(tutorial: &Crate) {
             &["`apply` panicked at tests/planted.rs:", "the account is overdrawn", "command:         -13"],
         ),
         ("random_number", &["`apply` uses random numbers", "use `context.random()`"]),
-        ("task", &["a task on n", "have no sockets"]),
+        ("socket", &["a task on n", "have no sockets, files or threads"]),
+        ("thread", &["a task on n", "have no sockets, files or threads"]),
     ];
     for (module, causes) in mistakes {
         let replay = format!("{cargo} {module}::simulation\n");

@@ -66,13 +66,21 @@ mod far_timer {
     );
 }
 
-mod task {
+mod socket {
     raftkv_sim::test!(
         counter::Counter,
         |_random| 1,
         tasks = async |_, _| {
             tokio::spawn(tokio::net::TcpListener::bind(std::net::SocketAddr::from(([127, 0, 0, 1], 0))));
         }
+    );
+}
+
+mod thread {
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        tasks = async |_, _| tokio::task::spawn_blocking(|| ()).await.unwrap()
     );
 }
 

@@ -19,7 +19,7 @@ const RANDOM: &str = "applied twice to the same state, a command had two effects
 const ORDER: &str = "the state contains a HashMap or HashSet, whose order differs between the nodes. Use BTreeMap or \
                      BTreeSet.";
 const CLOCK: &str = "`apply` reads a clock, or something else outside of the state, so the same command has different \
-                     effects on different nodes. Use `context.time()`.";
+                     effects on different nodes. Use `context.time()` or `context.calendar_time()`.";
 const COMPLETE: &str = "a snapshot must contain the whole state";
 const FORGOTTEN: &str = "a field is missing in the snapshot: after a restart, the state is not the same as before. Look for a \
                          field with `#[serde(skip)]`, or one that your own `Serialize` leaves out.";

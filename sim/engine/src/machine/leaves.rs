@@ -46,7 +46,7 @@ pub(super) fn differences(whole: &str, one: &[u8], other: &[u8]) -> String {
         paths.into_iter().filter(|path| text(&one, path) != text(&other, path)).collect();
     let describe = |path: &&String| {
         let name = if path.is_empty() { whole.to_owned() } else { format!("`{path}` of {whole}") };
-        format!("{name} is {} or {}", show(&one, path), show(&other, path))
+        format!("{name} is {} vs. {}", show(&one, path), show(&other, path))
     };
     let mut parts: Vec<String> = paths.iter().take(SHOWN_MAX).map(describe).collect();
     match paths.len() {
@@ -107,7 +107,13 @@ pub(super) struct Converted<'a> {
 impl<'a> Converted<'a> {
     pub(super) fn new(old: &[u8], convert: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Self> {
         let prefix = if old.starts_with(NESTED_OPTIONS) { NESTED_OPTIONS } else { &[] };
-        Some(Self { old: parse(old), prefix, old_leaves: leaves(old), new_leaves: leaves(&convert(old)?), convert })
+        Some(Self {
+            old: parse(old),
+            prefix,
+            old_leaves: leaves(old),
+            new_leaves: leaves(&convert(old)?),
+            convert,
+        })
     }
 
     /// The paths in the result that depend on an old leaf; `None` if the leaf cannot be varied.

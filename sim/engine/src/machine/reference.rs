@@ -219,12 +219,16 @@ impl Reference {
         let Err(panic) = panics::catch(|| (program.check)(before, applied, after)) else {
             return Ok(());
         };
-        let values = lines([
+        let mut values = lines([
             ("state before", (program.show_state)(before)),
             ("command", program.show_cause(applied)),
             ("response", (program.show_response)(&applied.response)),
             ("state after", (program.show_state)(after)),
         ]);
+        let states = [before, after].map(encoded);
+        if states[0] != states[1] {
+            values += &lines([("difference", differences("the state", &states[0], &states[1]))]);
+        }
         let outdated = self.outdated(known, number, before).unwrap_or_default();
         Err(Failure::new("the test's own check", format!("it {panic}{values}{outdated}")))
     }

@@ -25,8 +25,8 @@ const LATENCY_NS_MAX: u64 = 50 * MILLISECOND;
 /// How long a caller waits for an answer that does not come.
 const TIMEOUT_NS: u64 = SECOND / 2;
 
-/// Parts of the messages with which tokio and the simulator refuse a socket or a thread.
-const NOT_SIMULATED: [&str; 2] = ["IO is disabled", "spawn worker thread"];
+/// Parts of the panics for a socket, which tokio refuses, and for a thread, which the simulator refuses to the standard library.
+const NOT_SIMULATED: [&str; 2] = ["IO is disabled", "/sys/thread/"];
 const USE_A_FAKE: &str =
     "\n    Simulated tasks have no sockets, files or threads. Put a fake in their place with `outside = …`.";
 
