@@ -96,7 +96,7 @@ pub(crate) fn check_program(path: &Path, plan: &Plan) -> Result<(), String> {
             // A test runs in the directory of its package.
             let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
             Err(format!(
-                "{}: the store's runs do not contain its planted bug; use RAFTKV_SIM='replay {}' cargo test --test {test}",
+                "{}: the store's runs do not contain its planted bug; use RAFTKV_SIM='replay {}' cargo sim-test --test {test}",
                 path.display(),
                 absolute.display()
             ))

@@ -5,10 +5,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// The configuration of the simulator's build. In the repository, all these builds share their files. The file is a
-/// link to `.cargo/madsim.toml`, so that the package contains it.
+/// The profile of the simulator's build.
 const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/madsim.toml");
-/// The flags of that configuration. The user's environment would override them.
+/// Its flags. They replace those of the user's environment.
 const FLAGS: &str = "--cfg\x1fmadsim";
 
 /// The features of the test's package.

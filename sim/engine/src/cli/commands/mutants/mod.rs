@@ -72,7 +72,7 @@ pub fn run(arguments: &Arguments) -> Ended {
         && !arguments.only.is_empty()
         && !program::is_test()
     {
-        return Err(format!("the store's runs do not contain {id}; use RAFTKV_SIM='mutants --only {id}' cargo test --test {test}").into());
+        return Err(format!("the store's runs do not contain {id}; use RAFTKV_SIM='mutants --only {id}' cargo sim-test --test {test}").into());
     }
     bugs.retain(|bug| !arguments.only.is_empty() || bug.test_target() == program::test_target());
     if !arguments.saved && !arguments.refresh {
