@@ -8,8 +8,7 @@ pub use crate::disk::pinned::DirReplaced;
 pub use crate::disk::real::quota_as_full;
 pub use crate::healing::healer::voter_target;
 pub use crate::history::{damaged_outlines, is_outline_foreign};
-use crate::machine::raw::RawNode;
-use crate::machine::{Machine, Node};
+pub use crate::machine::node::typed_node;
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{
     disk_health, is_ping_answered, propose_compaction, propose_rewriting, set_can_lead, set_unfit_to_lead,
@@ -39,12 +38,6 @@ pub struct SpaceNeeds {
     /// Whether the cleanup is copying the store, and so is using that reserve. It is set from the second step of a copy until
     /// the old store is removed.
     pub is_copying: bool,
-}
-
-/// The handle that users know, for a member that the simulator has started with the versions of `M`.
-#[must_use]
-pub fn typed_node<M: Machine>(raw: RawNode) -> Node<M> {
-    Node::from_raw(raw)
 }
 
 /// Like `tokio::spawn`, at the cost of one more allocation. Use it unless a task is spawned for each cheap request.

@@ -88,7 +88,7 @@ mod keys;
 mod life;
 mod members;
 mod metrics;
-mod node;
+pub(crate) mod node;
 mod observer;
 mod options;
 pub(crate) mod position;

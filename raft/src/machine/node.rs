@@ -63,6 +63,12 @@ impl<M: Machine> Clone for Node<M> {
     }
 }
 
+/// The handle that users know, for a member that the simulator has started with the versions of `M`.
+#[must_use]
+pub fn typed_node<M: Machine>(raw: RawNode) -> Node<M> {
+    Node { raw, machine: PhantomData }
+}
+
 impl<M: Machine> Node<M> {
     /// Starts a member. The first start waits until all other members have started too, and logs with [`tracing`] which
     /// ones are missing. Drop the future to give up. A later start needs no other member, and returns with the state that
@@ -124,10 +130,6 @@ impl<M: Machine> Node<M> {
         let wall_clock = Arc::new(move || unix_ms(clock.calendar_time()));
         let parts = Parts { versions, environment, observer, wall_clock: Some(wall_clock) };
         Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
-    }
-
-    pub(crate) fn from_raw(raw: RawNode) -> Self {
-        Self { raw, machine: PhantomData }
     }
 
     /// Waits until this member votes, no change of the voters is under way, and it has caught up. Then the next member may be stopped.

@@ -1,4 +1,4 @@
-//! The kinds of a type's commands, which are the variants of its enum, and what each has [reached](crate::check::reach) in a run.
+//! The kinds of a type's commands, which are the variants of its enum.
 
 use std::fmt;
 
@@ -9,11 +9,7 @@ use serde::de::value::{MapDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeOwned};
 
 use super::leaves::parse;
-use super::log::Log;
-use super::program::{Program, encoded};
-use crate::check::reach::{self, Reach};
-use crate::explain::trace::hash;
-use crate::report::Counts;
+use crate::check::reach;
 
 /// What serde tells about a type when it refuses a value.
 #[derive(Debug)]
@@ -61,13 +57,8 @@ pub(super) fn variants<C: DeserializeOwned>() -> &'static [&'static str] {
     }
 }
 
-/// Whether an encoded response is the `Err` of a `Result`.
-fn is_error(response: &[u8]) -> bool {
-    matches!(parse(response).as_map().map(Vec::as_slice), Some([(name, _)]) if name.as_str() == Some("Err"))
-}
-
 /// The kind of an encoded command, among these variants.
-fn kind_of(command: &[u8], variants: &'static [&'static str]) -> &'static str {
+pub(super) fn kind_of(command: &[u8], variants: &'static [&'static str]) -> &'static str {
     first_variant(&parse(command), variants).unwrap_or(reach::ANY_COMMAND)
 }
 
@@ -83,47 +74,11 @@ fn first_variant(value: &Value, variants: &'static [&'static str]) -> Option<&'s
 }
 
 /// Whether `name` is an alias of this command's kind: the type reads the command in the same way under that name.
-fn is_alias(version: &Version, command: &[u8], kind: &str, name: &str) -> bool {
+pub(super) fn is_alias(version: &Version, command: &[u8], kind: &str, name: &str) -> bool {
     let (Ok(kind), Ok(name)) = (encode(&kind), encode(&name)) else { return false };
     let Some(at) = command.windows(kind.len()).position(|bytes| bytes == kind) else { return false };
     let renamed = [&command[..at], &name, &command[at + kind.len()..]].concat();
     name != kind && version.read_command(&renamed).is_ok_and(|read| read == command)
-}
-
-/// What the commands and timers in a log have reached with the program's newest version.
-pub(super) fn reached(program: &Program, log: &Log) -> Counts {
-    let mut counts = Counts::new();
-    for variant in program.variants {
-        Reach::Exists.count(variant, &mut counts);
-    }
-    let mut before = hash(&encoded(&program.initial()));
-    for step in log.values() {
-        let has_changed = std::mem::replace(&mut before, step.state) != step.state;
-        let Some((_, applied)) = step.call.as_ref().filter(|_| step.version == program.version()) else {
-            continue;
-        };
-        if applied.is_timer {
-            Reach::TimerFired.count("", &mut counts);
-            continue;
-        }
-        let kind = kind_of(&applied.command, program.variants);
-        if Reach::Ran.count(kind, &mut counts) == 1 {
-            Reach::Exists.count(kind, &mut counts);
-            let is_alias = |name: &&&str| is_alias(program.versions.newest(), &applied.command, kind, name);
-            program
-                .variants
-                .iter()
-                .filter(is_alias)
-                .for_each(|alias| _ = Reach::Alias.count(alias, &mut counts));
-        }
-        if !is_error(&applied.response) {
-            Reach::Succeeded.count(kind, &mut counts);
-        }
-        if has_changed {
-            Reach::Changed.count(kind, &mut counts);
-        }
-    }
-    counts
 }
 
 #[cfg(test)]

@@ -52,6 +52,8 @@ mod pods;
 #[cfg(madsim)]
 pub(crate) mod program;
 #[cfg(madsim)]
+mod reached;
+#[cfg(madsim)]
 mod reference;
 #[cfg(madsim)]
 mod server;

@@ -21,13 +21,19 @@ thread_local! {
     static RUNTIME: RefCell<Option<(ManuallyDrop<Runtime>, u32)>> = const { RefCell::new(None) };
 }
 
-pub(super) fn at_other_time<T>(run: impl FnOnce() -> T) -> T {
+pub(super) fn at_other_time<T>(run: impl Fn() -> T) -> T {
+    let mut result = None;
+    in_other_runtime(&mut || result = Some(run()));
+    result.expect("it has run")
+}
+
+/// It is not generic, because the runtime compiles many functions for each type of future.
+fn in_other_runtime(run: &mut dyn FnMut()) {
     let kept = RUNTIME.take().filter(|(_, steps)| *steps < STEPS_MAX);
     let (runtime, steps) = kept.unwrap_or_else(|| (ManuallyDrop::new(Runtime::new()), 0));
-    let result = runtime.block_on(async {
+    runtime.block_on(async {
         TimeHandle::current().advance(STEP);
-        run()
+        run();
     });
     RUNTIME.set(Some((runtime, steps + 1)));
-    result
 }

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use raft::machine::raw::Instance;
 
 use super::client::Client;
-use super::kinds;
 use super::log::{LAST_NUMBERS, Log, is_operation};
 use super::program::{Side, Test, encoded};
+use super::reached::reached;
 use super::reference::Reference;
 use super::server::{Answer, Request};
 use crate::app::{Workload, WorkloadSetup};
@@ -234,7 +234,7 @@ impl Workload for MachineWorkload {
         if scenario.harsh || scenario.operator {
             return Counts::new();
         }
-        let mut counts = kinds::reached(&self.reference.test.new, &self.reference.log());
+        let mut counts = reached(&self.reference.test.new, &self.reference.log());
         if self.reference.deadline().is_some() {
             Reach::TimerLeft.count("", &mut counts);
         }

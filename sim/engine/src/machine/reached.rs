@@ -1,0 +1,50 @@
+//! Counts what the commands and timers of a run have [reached](crate::check::reach).
+
+use super::kinds::{is_alias, kind_of};
+use super::leaves::parse;
+use super::log::Log;
+use super::program::{Program, encoded};
+use crate::check::reach::Reach;
+use crate::explain::trace::hash;
+use crate::report::Counts;
+
+/// What the commands and timers in a log have reached with the program's newest version.
+pub(super) fn reached(program: &Program, log: &Log) -> Counts {
+    let mut counts = Counts::new();
+    for variant in program.variants {
+        Reach::Exists.count(variant, &mut counts);
+    }
+    let mut before = hash(&encoded(&program.initial()));
+    for step in log.values() {
+        let has_changed = std::mem::replace(&mut before, step.state) != step.state;
+        let Some((_, applied)) = step.call.as_ref().filter(|_| step.version == program.version()) else {
+            continue;
+        };
+        if applied.is_timer {
+            Reach::TimerFired.count("", &mut counts);
+            continue;
+        }
+        let kind = kind_of(&applied.command, program.variants);
+        if Reach::Ran.count(kind, &mut counts) == 1 {
+            Reach::Exists.count(kind, &mut counts);
+            let is_alias = |name: &&&str| is_alias(program.versions.newest(), &applied.command, kind, name);
+            program
+                .variants
+                .iter()
+                .filter(is_alias)
+                .for_each(|alias| _ = Reach::Alias.count(alias, &mut counts));
+        }
+        if !is_error(&applied.response) {
+            Reach::Succeeded.count(kind, &mut counts);
+        }
+        if has_changed {
+            Reach::Changed.count(kind, &mut counts);
+        }
+    }
+    counts
+}
+
+/// Whether an encoded response is the `Err` of a `Result`.
+fn is_error(response: &[u8]) -> bool {
+    matches!(parse(response).as_map().map(Vec::as_slice), Some([(name, _)]) if name.as_str() == Some("Err"))
+}
