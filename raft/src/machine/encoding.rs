@@ -51,8 +51,11 @@ pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     rmp_serde::to_vec_named(value).map_err(|error| cannot("encode", type_name::<T>(), &error))
 }
 
-/// Encodes a value, and makes sure that decoding gives the same one. The error says where it would not.
-pub(super) fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
+/// Encodes a value, and makes sure that decoding gives the same one.
+///
+/// # Errors
+/// It would not. The message says where.
+pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
     let (bytes, original) = encode_with_digest(value)?;
     let decoded: T = decode(&bytes)?;
     if digest(&decoded, Purpose::RoundTrip)? != original {
@@ -66,6 +69,13 @@ pub(super) fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Resul
 pub(super) fn digest<T: Serialize>(value: &T, purpose: Purpose) -> Result<u64, String> {
     let summary = summarize(value, purpose).map_err(|error| cannot("encode", type_name::<T>(), &error))?;
     Ok(summary.digest)
+}
+
+/// Whether members count two encodings of a `T` as the same value.
+#[must_use]
+pub fn is_same_value<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) -> bool {
+    let digest_of = |bytes| digest(&decode::<T>(bytes).ok()?, Purpose::Comparison).ok();
+    one == other || digest_of(one).is_some_and(|digest| Some(digest) == digest_of(other))
 }
 
 /// Decodes a state, command or response, for example for an [`Observer`](super::Observer).

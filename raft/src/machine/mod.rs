@@ -82,7 +82,7 @@ mod backup;
 mod calls;
 mod changes;
 mod context;
-mod encoding;
+pub(crate) mod encoding;
 mod healing;
 mod keys;
 mod life;

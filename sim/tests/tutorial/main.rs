@@ -128,9 +128,15 @@ fn explain_planted_mistakes(tutorial: &Crate) {
     tutorial.write("tests/planted.rs", PLANTED);
     let cargo = "cargo test --features mistakes --test planted";
     let (_, text) = tutorial.shell(&format!("{FIRST_FAILURE} {cargo} -- --test-threads 1"));
-    let mistakes: [(&str, &[&str]); 8] = [
+    let mistakes: [(&str, &[&str]); _] = [
+        ("changed_command", &["must come back as it was", "a command would be refused"]),
+        ("changed_response", &["must come back as it was", "a caller gets no response", "Return"]),
+        ("changed_state", &["must come back as it was", "the state gets no snapshot", "last"]),
+        ("crash", &["the test's final check", "a job was forgotten"]),
+        ("late_request", &["the outside service's own check", "it was overtaken"]),
+        ("new_year", &["the old year has ended"]),
         ("clock", &["`apply` reads a clock", "Use `context.time()`", "`last_day` of the state is "]),
-        ("far_timer", &["a hold was not refunded", "`on_deadline` at 9", "`expiries` of the state is "]),
+        ("far_timer", &["a hold was not refunded", "`on_deadline` at ", "`expiries` of the state is "]),
         ("hash_map", &["the state contains a HashMap", "Use BTreeMap"]),
         ("outbox", &["the test's final check", "each payout was sent"]),
         (

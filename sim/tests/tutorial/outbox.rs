@@ -1,7 +1,7 @@
 //! A service whose leader sends payouts to a provider. With the feature `mistakes`, its worker is wrong. The test copies this file into the
 //! tutorial's crate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
 use raft::clock::{RealClock, sleep};
@@ -34,9 +34,10 @@ const NEW_YEAR: Duration = Duration::from_secs(1_798_761_600);
 
 impl Machine for Bank {
     type Command = Command;
-    type Response = Result<(), ()>;
+    /// Some payouts that are open. In a response, the order of a hash map does no harm.
+    type Response = Result<HashMap<u64, u64>, ()>;
 
-    fn apply(&mut self, command: Command, context: &Context) -> Result<(), ()> {
+    fn apply(&mut self, command: Command, context: &Context) -> Self::Response {
         match command {
             Command::Pay(cents) => {
                 self.outbox.insert(context.index(), cents);
@@ -46,7 +47,7 @@ impl Machine for Bank {
             Command::Confirm(id) => drop(self.outbox.remove(&id)),
             Command::Overdraw | Command::Close => return Err(()),
         }
-        Ok(())
+        Ok(self.outbox.iter().take(3).map(|(id, cents)| (*id, *cents)).collect())
     }
 
     fn next_deadline(&self) -> Option<Duration> {

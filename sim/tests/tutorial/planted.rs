@@ -1,6 +1,6 @@
 //! Types with mistakes, which the simulator must find and explain. The test copies this file into the tutorial's crate.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft::machine::{Context, Machine};
@@ -36,6 +36,8 @@ mod far_timer {
         taken: usize,
         expiries: Vec<Duration>,
         refunded: usize,
+        /// A timer that repeats, and must not hide the others.
+        tick: Duration,
     }
 
     impl Machine for Holds {
@@ -48,10 +50,11 @@ mod far_timer {
         }
 
         fn next_deadline(&self) -> Option<Duration> {
-            self.expiries.first().copied()
+            Some(self.expiries.first().map_or(self.tick, |expiry| self.tick.min(*expiry)))
         }
 
         fn on_deadline(&mut self, context: &Context) {
+            self.tick = context.time() + Duration::from_secs(1);
             self.expiries.retain(|expiry| *expiry > context.time());
         }
     }
@@ -60,7 +63,7 @@ mod far_timer {
         Holds,
         |_random| (),
         timer = |timer| {
-            let Holds { taken, expiries, refunded } = timer.after;
+            let Holds { taken, expiries, refunded, .. } = timer.after;
             assert_eq!(*taken, expiries.len() + refunded, "a hold was not refunded");
         }
     );
@@ -82,6 +85,103 @@ mod thread {
         |_random| 1,
         tasks = async |_, _| tokio::task::spawn_blocking(|| ()).await.unwrap()
     );
+}
+
+mod crash {
+    use super::*;
+
+    /// The jobs that have begun, and those that have ended.
+    type Jobs = [BTreeSet<SystemTime>; 2];
+
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        outside = Jobs::default,
+        tasks = async |_, jobs| {
+            // Only this process knows its job.
+            let job = SystemTime::now();
+            while jobs.call(move |[begun, _]| begun.insert(job)).await.is_err() {}
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            while jobs.call(move |[_, ended]| ended.insert(job)).await.is_err() {}
+        },
+        finally = |_, [begun, ended]| assert!(begun == ended, "a job was forgotten")
+    );
+}
+
+mod late_request {
+    use super::*;
+
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        outside = HashMap::<SystemTime, u64>::new,
+        tasks = async |_, newest| {
+            let process = SystemTime::now();
+            for number in 0.. {
+                let _ = newest
+                    .call(move |newest| {
+                        assert!(newest.insert(process, number) < Some(number), "it was overtaken")
+                    })
+                    .await;
+            }
+        }
+    );
+}
+
+mod new_year {
+    use super::*;
+
+    // The last day of 2026, 2027 or 2037.
+    raftkv_sim::test!(counter::Counter, |_random| 1, |step| {
+        let day = step.context.calendar_time().duration_since(UNIX_EPOCH).unwrap().as_secs() / 86_400;
+        assert!([20_818, 21_183, 24_836].contains(&day), "the old year has ended");
+    });
+}
+
+/// `Large(1)` is decoded as `Small(1)`.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Amount {
+    Small(u8),
+    Large(u64),
+}
+
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Amounts {
+    last: Option<Amount>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Use {
+    Send(Amount),
+    Store,
+    Return,
+}
+
+impl Machine for Amounts {
+    type Command = Use;
+    type Response = Option<Amount>;
+
+    fn apply(&mut self, command: Use, _: &Context) -> Option<Amount> {
+        match command {
+            Use::Send(_) => {}
+            Use::Store => self.last = Some(Amount::Large(1)),
+            Use::Return => return Some(Amount::Large(1)),
+        }
+        None
+    }
+}
+
+mod changed_command {
+    raftkv_sim::test!(super::Amounts, |_random| super::Use::Send(super::Amount::Large(1)));
+}
+
+mod changed_response {
+    raftkv_sim::test!(super::Amounts, |_random| super::Use::Return);
+}
+
+mod changed_state {
+    raftkv_sim::test!(super::Amounts, |_random| super::Use::Store);
 }
 
 mod hash_map {

@@ -53,30 +53,29 @@ pub(crate) fn summary(counts: &Counts, runs: usize) -> String {
         return String::new();
     }
     let mut text = "\n    applied:".to_owned();
-    let mut missed = Vec::new();
+    let mut gaps = Vec::new();
     for kind in kinds {
+        let never = |reach: Reach| reach.of(kind, counts) == 0;
         let _ = write!(text, " {} {kind},", Reach::Ran.of(kind, counts));
-        let steps = [
-            (Reach::Ran, "never ran"),
-            (Reach::Succeeded, "never succeeded"),
-            (Reach::Changed, "never changed the state"),
-        ];
-        if let Some((_, what)) = steps.iter().find(|(reach, _)| reach.of(kind, counts) == 0) {
-            missed.push(format!("`{kind}` {what}"));
+        if never(Reach::Ran) {
+            gaps.push(format!("not reached: `{kind}` never ran"));
+        } else if never(Reach::Succeeded) {
+            gaps.push(format!("not reached: `{kind}` never succeeded"));
+        } else if never(Reach::Changed) {
+            gaps.push(format!("only read: `{kind}` never changed the state"));
         }
     }
     let fired = Reach::TimerFired.of("", counts);
     let _ = write!(text, " {fired} timers");
     match Reach::TimerLeft.of("", counts) {
         0 => {}
-        _ if fired == 0 => missed.push("a deadline was pending, but no timer ever fired".to_owned()),
-        left if left == runs as u64 => {
-            missed.push("each run ended with a timer that had not fired".to_owned())
+        _ if fired == 0 => {
+            gaps.push("not reached: a deadline was pending, but no timer ever fired".to_owned())
         }
-        _ => {}
+        left => gaps.push(format!("not reached: the timers after the last jump, in {left} of {runs} runs")),
     }
-    for line in missed {
-        let _ = write!(text, "\n    not reached: {line}");
+    for line in gaps {
+        let _ = write!(text, "\n    {line}");
     }
     text
 }
@@ -99,14 +98,13 @@ mod tests {
             "applied: 0 A, 1 B, 1 C, 1 Command, 1 D, 0 timers",
             "not reached: `A` never ran",
             "not reached: `B` never succeeded",
-            "not reached: `C` never changed the state",
+            "only read: `C` never changed the state",
         ];
         assert_eq!(summary(&counts, 1), lines.join("\n    "));
 
         Reach::TimerLeft.count("", &mut counts);
         assert!(summary(&counts, 2).ends_with("no timer ever fired"));
         Reach::TimerFired.count("", &mut counts);
-        assert!(summary(&counts, 1).ends_with("each run ended with a timer that had not fired"));
-        assert!(summary(&counts, 2).ends_with("never changed the state"));
+        assert!(summary(&counts, 2).ends_with("after the last jump, in 1 of 2 runs"));
     }
 }

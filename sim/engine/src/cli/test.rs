@@ -202,6 +202,13 @@ fn default_commands() -> [String; 3] {
 /// Builds the test for the simulator, and runs it with each command.
 fn run_commands(place: &Place, defaults: &[String]) {
     let (program, features) = build(place);
+    // The test harness succeeds if no test has that name.
+    let listed = std::process::Command::new(&program).args([&place.function(), "--exact", "--list"]).output();
+    assert!(
+        listed.is_ok_and(|list| String::from_utf8_lossy(&list.stdout).contains("simulation: test")),
+        "the simulator's build of {} lacks this test: look for a `cfg` that leaves it out",
+        place.target
+    );
     for command in commands(place, defaults) {
         let mut simulation = program::command_of_test(&program, &place.function());
         simulation.env(program::FEATURES, &features);

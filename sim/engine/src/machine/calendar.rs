@@ -18,7 +18,7 @@ use crate::simulation::SECOND;
 const HOUR_SECONDS: u64 = 3_600;
 /// The beginnings of 2027, of the leap year 2028, and of 2038, in which 32 bits of seconds overflow. In UTC.
 const NEW_YEARS_SECONDS: [u64; 3] = [1_798_761_600, 1_830_297_600, 2_145_916_800];
-/// How far a calendar leaps each time.
+/// How far a calendar leaps each time. In half of the runs it does not.
 const LEAPS_HOURS: [u64; 6] = [0, 0, 0, 5, 29, 47 * 24 + 7];
 const LEAP_INTERVAL_NS: u64 = SECOND;
 const LEAPS_MAX: u64 = 16;

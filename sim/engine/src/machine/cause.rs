@@ -57,23 +57,25 @@ fn examine(test: &Test, node: u8, before: Option<Instance>, step: &Recorded) -> 
     let repeat = |apply: &dyn Fn() -> Effect| -> [Effect; ATTEMPTS] { std::array::from_fn(|_| apply()) };
 
     let [effect, again @ ..] = repeat(&|| Effect::again(machine.clone(), applied));
-    if let Some(other) = again.iter().find(|other| !other.is(&effect)) {
+    if let Some(other) = again.iter().find(|other| !other.is(&effect, program)) {
         return Err(failure(DETERMINISTIC, RANDOM, [("first time", &effect), ("second time", other)]));
     }
     let saved = encoded(&machine);
     let [loaded, again @ ..] = repeat(&|| Effect::again(program.load(&saved), applied));
-    if let Some(other) = again.iter().find(|other| !other.is(&loaded)) {
+    if let Some(other) = again.iter().find(|other| !other.is(&loaded, program)) {
         return Err(failure(DETERMINISTIC, ORDER, [("on one node", &loaded), ("on another", other)]));
     }
-    if !effect.is(&loaded) {
+    if !effect.is(&loaded, program) {
         let effects = [("usually", &effect), ("after a restart", &loaded)];
         return Err(failure(COMPLETE, FORGOTTEN, effects).seen_in([Witness::Snapshot { node }]));
     }
     let later = repeat(&|| at_other_time(|| Effect::again(machine.clone(), applied)));
-    if let Some(other) = later.iter().find(|other| !other.is(&effect)) {
+    if let Some(other) = later.iter().find(|other| !other.is(&effect, program)) {
         return Err(failure(DETERMINISTIC, CLOCK, [("now", &effect), ("on another day", other)]));
     }
-    if effect.response != applied.response || hash(&encoded(&effect.after)) != step.state {
+    if !(program.is_same_response)(&effect.response, &applied.response)
+        || hash(&encoded(&effect.after)) != step.state
+    {
         let earlier = format!("response {}", (program.show_response)(&applied.response));
         let effects = [("earlier", earlier), ("now", effect.show(program))];
         return Err(Failure::new(

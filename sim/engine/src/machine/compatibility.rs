@@ -88,7 +88,7 @@ impl OldStep<'_> {
             let why = format!("an old member cannot load a snapshot of the new program: {misfit}. {advice}");
             return Err(self.failure(rule_of(&misfit, SNAPSHOT), why, None));
         }
-        if effect.is(self.effect) {
+        if effect.is(self.effect, self.old) {
             return Ok(());
         }
         let why = format!("old and new members apply it differently, so some of them would stop. {advice}");

@@ -5,13 +5,18 @@
 
 use std::collections::BTreeSet;
 
+use raft::clock::Clock;
+
 use super::leading::FIRES;
 use super::reference::Reference;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND, Simulation, WATCH_NS};
 
-/// A timer that repeats is always pending, so the jumps need an end.
-const JUMPS_MAX: u32 = 100;
+/// How many jumps go exactly to the next deadline.
+const EXACT_JUMPS: u32 = 60;
+/// A timer that repeats would hide all later ones. So the next jumps go at least 1 s, 2 s, 4 s and so on, three days in all. They go no
+/// further, because such a timer may catch up with each period that it has missed.
+const GROWING_JUMPS: u32 = 18;
 /// After each of the first jumps, a client calls a command.
 const COMMANDS_MAX: u32 = 3;
 /// A later deadline stands for "never". The clocks count nanoseconds, which is enough for 584 years.
@@ -33,23 +38,28 @@ pub(super) async fn check(
     jump_to_deadlines(simulation, reference, healed).await?;
     let time = &simulation.context.time;
     let began_ns = time.now_ns();
-    let mut changed_ns = began_ns;
+    let mut idle_since_ns = began_ns;
     while let Err(mut failure) = reference.final_check() {
-        let is_idle = time.now_ns() - changed_ns >= IDLE_NS_MAX;
         let waited_ns = time.now_ns() - began_ns;
-        if waited_ns >= FINAL_NS_MAX || (is_idle && reachable_deadline(reference).is_none()) {
-            failure.detail +=
-                &format!("\n    The check was repeated for {} s without faults.", waited_ns / SECOND);
+        let is_idle = time.now_ns() - idle_since_ns >= IDLE_NS_MAX;
+        let has_given_up = waited_ns >= FINAL_NS_MAX || (is_idle && reachable_deadline(reference).is_none());
+        if has_given_up {
+            failure.detail += &format!(
+                "\n    The check was repeated for {} s without faults. A task that sleeps for longer has not woken.",
+                waited_ns / SECOND
+            );
             return Err(failure);
         }
-        let before = reference.state_hash();
         if is_idle {
+            // The tasks have set another timer. They get the whole time again to react to it.
             jump_to_deadlines(simulation, reference, healed).await?;
+            idle_since_ns = time.now_ns();
         }
+        let before = reference.state_hash();
         time.sleep(TRY_NS).await;
         simulation.check_safety()?;
-        if is_idle || reference.state_hash() != before {
-            changed_ns = time.now_ns();
+        if reference.state_hash() != before {
+            idle_since_ns = time.now_ns();
         }
     }
     simulation.check_safety()?;
@@ -66,9 +76,10 @@ async fn jump_to_deadlines(
     reference: &Reference,
     healed: &BTreeSet<u8>,
 ) -> Result<(), Failure> {
-    for jumps in 0..JUMPS_MAX {
+    for jumps in 0..EXACT_JUMPS + GROWING_JUMPS {
         let Some((due_ms, now_ms)) = reachable_deadline(reference) else { break };
-        jump(simulation, reference, due_ms, now_ms).await?;
+        let least_ms = jumps.checked_sub(EXACT_JUMPS).map_or(0, |doublings| 1_000 << doublings);
+        jump(simulation, reference, due_ms, due_ms.saturating_sub(now_ms).max(least_ms)).await?;
         if jumps < COMMANDS_MAX
             && let Some(&node) = simulation.members_of(healed).first()
         {
@@ -86,24 +97,26 @@ async fn jump(
     simulation: &Simulation,
     reference: &Reference,
     due_ms: u64,
-    now_ms: u64,
+    by_ms: u64,
 ) -> Result<(), Failure> {
     let Simulation { context, cluster, .. } = simulation;
-    let by_ms = due_ms.saturating_sub(now_ms);
     let end_ns = context.time.now_ns() + HEAL_NS_MAX;
-    let mut jump_ns = 0;
+    let mut next_jump_ns = 0;
     while reference.deadline().is_some_and(|(next_ms, _)| next_ms == due_ms) {
         if context.time.now_ns() >= end_ns {
             let stuck =
                 simulation.stuck(&format!("the deadline at {due_ms} ms is reached"), HEAL_NS_MAX).await;
             return Err(Failure { rule: FIRES.to_owned(), ..stuck });
         }
-        if context.time.now_ns() >= jump_ns && cluster.leader().is_some() {
-            jump_ns = context.time.now_ns() + JUMP_AGAIN_NS;
-            simulation.note(&format!("all clocks jump ahead by {by_ms} ms, to the deadline at {due_ms} ms"));
+        if context.time.now_ns() >= next_jump_ns && cluster.leader().is_some() {
+            next_jump_ns = context.time.now_ns() + JUMP_AGAIN_NS;
+            simulation.note(&format!("all clocks jump ahead by {by_ms} ms, for the deadline at {due_ms} ms"));
             for node in cluster.machines() {
                 let clock = cluster.machine(node).clock().clone();
-                clock.step(by_ms * MILLISECOND);
+                // Repeated jumps to a timer that is stuck could overflow the clock.
+                if clock.now().0 < 2 * DEADLINE_MS_MAX * MILLISECOND {
+                    clock.step(by_ms * MILLISECOND);
+                }
             }
         }
         context.time.sleep(WATCH_NS).await;

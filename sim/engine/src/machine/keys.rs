@@ -11,7 +11,7 @@ use raft::machine::KeyError;
 use raft::machine::raw::RawNode;
 
 use super::log::LAST_NUMBERS;
-use super::program::Side;
+use super::program::{Program, Side};
 use crate::check::invariants::Invariants;
 use crate::random::Random;
 use crate::report::Failure;
@@ -47,6 +47,7 @@ impl Keys {
     pub(super) async fn call(
         &self,
         node: &RawNode,
+        program: &Program,
         side: Side,
         number: u32,
         command: Vec<u8>,
@@ -57,8 +58,10 @@ impl Keys {
         }
         if let Some(earlier) = self.pick(side, number) {
             let (node, invariants, other) = (node.clone(), self.invariants.clone(), command.clone());
+            let is_same = program.is_same_response;
             tokio::spawn(async move {
-                let result = repeat(&node, &earlier, number.is_multiple_of(8).then_some(&other)).await;
+                let result =
+                    repeat(&node, &earlier, number.is_multiple_of(8).then_some(&other), is_same).await;
                 invariants.check(|_| result);
             });
         }
@@ -90,10 +93,15 @@ impl Keys {
 }
 
 /// Repeats a call, and then tries its key with another command.
-async fn repeat(node: &RawNode, earlier: &Earlier, other: Option<&Vec<u8>>) -> Result<(), Failure> {
+async fn repeat(
+    node: &RawNode,
+    earlier: &Earlier,
+    other: Option<&Vec<u8>>,
+    is_same_response: fn(&[u8], &[u8]) -> bool,
+) -> Result<(), Failure> {
     let (key, fail) = (earlier.number.to_string(), |text| Err(Failure::new(RULE, text)));
     match node.call_with_key(&key, &earlier.command).await {
-        Ok(response) if earlier.response.as_ref().is_none_or(|first| *first == response) => {}
+        Ok(response) if earlier.response.as_ref().is_none_or(|first| is_same_response(first, &response)) => {}
         Ok(_) => return fail(format!("a repetition of #{key} got another response")),
         Err(KeyError::Reused) => return fail(format!("a repetition of #{key} counts as another command")),
         Err(_) => return Ok(()),

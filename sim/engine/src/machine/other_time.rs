@@ -17,7 +17,7 @@ const STEPS_MAX: u32 = 60;
 
 thread_local! {
     /// The system's clocks show the time of the innermost runtime. This is such a runtime with its steps so far. It is never dropped,
-    /// because that could happen after the thread-local variables that it needs are gone.
+    /// because that could happen after the thread-local variables that it needs are gone. A run has a process of its own.
     static RUNTIME: RefCell<Option<(ManuallyDrop<Runtime>, u32)>> = const { RefCell::new(None) };
 }
 

@@ -4,14 +4,18 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft::internal::{encode_intact, is_same_value};
 use raft::machine::raw::{AppliedCommand, ApplyError, Instance, UnknownFields, Versions};
-use raft::machine::{Machine, decode, encode};
+use raft::machine::{Machine, decode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::leaves::differences;
 use super::{Check, CheckFinal, CheckTimer, Draw, StartTasks, Step, Timer, kinds};
 use crate::random::Random;
+
+/// The rule that the library checks before it sends a command or a response, or writes a snapshot.
+pub(super) const INTACT: &str = "a value must come back as it was";
 
 /// Which of the two programs of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +24,7 @@ pub(super) enum Side {
     New,
 }
 
-type DrawEncoded = dyn Fn(&mut Random, &Instance) -> Bytes + Send + Sync;
+type DrawEncoded = dyn Fn(&mut Random, &Instance) -> Result<Bytes, String> + Send + Sync;
 type CheckEncoded = dyn Fn(&Instance, &AppliedCommand, &Instance) + Send + Sync;
 
 /// A program that members can run. Its functions take the values of its newest version.
@@ -31,6 +35,10 @@ pub(crate) struct Program {
     draw: Option<Box<DrawEncoded>>,
     /// Gets the states before and after a command.
     pub(super) check: Box<CheckEncoded>,
+    /// Says where a state would come back from a snapshot as another one.
+    pub(super) check_state: fn(&Instance) -> Result<(), String>,
+    /// The order of a map's entries is no difference.
+    pub(super) is_same_response: fn(&[u8], &[u8]) -> bool,
     pub(super) show_state: fn(&Instance) -> String,
     pub(super) show_command: fn(&[u8]) -> String,
     pub(super) show_response: fn(&[u8]) -> String,
@@ -43,7 +51,7 @@ impl Program {
         check_timer: CheckTimer<M>,
     ) -> Self {
         let draw = draw.map(|draw| -> Box<DrawEncoded> {
-            Box::new(move |random, state| or_panic(encode(&draw(random, &typed(state)))).into())
+            Box::new(move |random, state| encode_intact(&draw(random, &typed(state))).map(Bytes::from))
         });
         let check = move |before: &Instance, applied: &AppliedCommand, after: &Instance| {
             if applied.is_timer {
@@ -63,6 +71,8 @@ impl Program {
             variants: kinds::variants::<M::Command>(),
             draw,
             check: Box::new(check),
+            check_state: |state| encode_intact(&*typed::<M>(state)).map(drop),
+            is_same_response: is_same_value::<M::Response>,
             show_state: |state| show(&*typed::<M>(state)),
             show_command: show_encoded::<M::Command>,
             show_response: show_encoded::<M::Response>,
@@ -123,21 +133,26 @@ impl Test {
     }
 
     /// The command that an operation calls on the members with the old and with the new program, if its client has last read these
-    /// states from them.
-    pub(super) fn commands(&self, seed: u64, number: u32, [old, new]: [&Instance; 2]) -> [Bytes; 2] {
+    /// states from them. The error says why the library would refuse it.
+    pub(super) fn commands(
+        &self,
+        seed: u64,
+        number: u32,
+        [old, new]: [&Instance; 2],
+    ) -> Result<[Bytes; 2], String> {
         let draw = |program: &Program, state| {
-            let draw = program.draw.as_ref()?;
-            Some(draw(&mut Random::stream(seed, &format!("operation {number}")), state))
+            let mut random = Random::stream(seed, &format!("operation {number}"));
+            program.draw.as_ref().map(|draw| draw(&mut random, state)).transpose()
         };
-        let old = draw(self.program(Side::Old), old).unwrap_or_default();
+        let old = draw(self.program(Side::Old), old)?.unwrap_or_default();
         if self.old.is_none() {
-            return [old.clone(), old];
+            return Ok([old.clone(), old]);
         }
         // The new program also gets old commands, or a mixed cluster might refuse all that it calls.
         let kept = self.new.versions.newest().read_command(&old).ok().map(Bytes::from);
-        let is_kept = Random::stream(seed, &format!("old command {number}")).chance(400);
-        let new = kept.clone().filter(|_| is_kept).or_else(|| draw(&self.new, new)).or(kept);
-        [old.clone(), new.unwrap_or(old)]
+        let is_kept = kept.is_some() && Random::stream(seed, &format!("old command {number}")).chance(400);
+        let drawn = if is_kept { None } else { draw(&self.new, new)? };
+        Ok([old.clone(), drawn.or(kept).unwrap_or(old)])
     }
 }
 
@@ -203,8 +218,9 @@ impl Effect {
         Self::of(state, applied).unwrap_or_else(|error| panic!("the command at {}: {error:?}", applied.index))
     }
 
-    pub(super) fn is(&self, other: &Self) -> bool {
-        self.response == other.response && encoded(&self.after) == encoded(&other.after)
+    pub(super) fn is(&self, other: &Self, program: &Program) -> bool {
+        (program.is_same_response)(&self.response, &other.response)
+            && encoded(&self.after) == encoded(&other.after)
     }
 
     /// Says where two effects differ. The states that a message shows may be cut off before that.

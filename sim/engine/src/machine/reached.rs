@@ -25,14 +25,14 @@ pub(super) fn reached(program: &Program, log: &Log) -> Counts {
             continue;
         }
         let kind = kind_of(&applied.command, program.variants);
-        if Reach::Ran.count(kind, &mut counts) == 1 {
+        let is_first = Reach::Ran.count(kind, &mut counts) == 1;
+        if is_first {
             Reach::Exists.count(kind, &mut counts);
-            let is_alias = |name: &&&str| is_alias(program.versions.newest(), &applied.command, kind, name);
-            program
-                .variants
-                .iter()
-                .filter(is_alias)
-                .for_each(|alias| _ = Reach::Alias.count(alias, &mut counts));
+            for name in program.variants {
+                if is_alias(program.versions.newest(), &applied.command, kind, name) {
+                    Reach::Alias.count(name, &mut counts);
+                }
+            }
         }
         if !is_error(&applied.response) {
             Reach::Succeeded.count(kind, &mut counts);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::core::{Index, NodeId, Term};
-use raft::machine::raw::{AppliedCommand, Instance, RawObserver};
+use raft::machine::raw::{AppliedCommand, ApplyError, Instance, RawObserver};
 use raft::state_machine::Applied;
 
 use super::calendar::check_date;
@@ -21,7 +21,7 @@ use super::leaves::differences;
 use super::log::{Log, Recorded, TASK, TIMER, converted, is_operation, state_at};
 use super::other_time::at_other_time;
 use super::panics;
-use super::program::{Effect, Program, Side, Test, encoded, lines};
+use super::program::{Effect, INTACT, Program, Side, Test, encoded, lines};
 use crate::check::invariants::Invariants;
 use crate::context::RunContext;
 use crate::explain::trace::hash;
@@ -136,7 +136,8 @@ impl Reference {
     fn take_number(&self, known: &Known, command: &mut Bytes) -> u32 {
         let Some((own, number)) = command.split_last_chunk() else { return TASK };
         let number = u32::from_le_bytes(*number);
-        // No command begins with another whole one. In the test of an upgrade, which has no tasks, it may have been translated.
+        // Unless a client has called exactly these bytes under that number, a task has called it. The test of an upgrade has no tasks,
+        // and its commands may have been translated.
         if self.test.tasks.is_some() && known.called.get(&number).is_none_or(|called| called.command != own) {
             return TASK;
         }
@@ -162,8 +163,21 @@ impl Reference {
     /// The first node has applied a command.
     fn add_command(&self, known: &mut Known, number: u32, mut applied: AppliedCommand) {
         let program = self.test.owner(applied.version);
-        let before = known.machine.take().unwrap_or_else(|| program.initial());
-        let effect = at_other_time(|| Effect::again(before.clone(), &applied));
+        let before = known.machine.clone().unwrap_or_else(|| program.initial());
+        let not_intact = |text: String| {
+            self.invariants
+                .fail(Failure::new(INTACT, text + &lines([("command", program.show_cause(&applied))])));
+        };
+        let effect = match at_other_time(|| Effect::of(before.clone(), &applied)) {
+            Ok(effect) => effect,
+            Err(ApplyError::BadResponse(why)) => {
+                return not_intact(format!("a caller gets no response: {why}"));
+            }
+            Err(error) => panic!("on another day, the command at {} fails: {error:?}", applied.index),
+        };
+        if let Err(why) = (program.check_state)(&effect.after) {
+            not_intact(format!("the state gets no snapshot: {why}"));
+        }
         applied.response = effect.response.clone();
         if number == TASK {
             self.context.note(&format!(
@@ -236,7 +250,7 @@ impl Reference {
     /// Explains that a command was drawn for an older state than `before`, if that made a difference.
     fn outdated(&self, known: &Known, number: u32, before: &Instance) -> Option<String> {
         let called = known.called.get(&number).filter(|_| self.test.old.is_none())?;
-        let [_, now] = self.test.commands(self.context.seed, number, [before; 2]);
+        let [_, now] = self.test.commands(self.context.seed, number, [before; 2]).ok()?;
         let program = &self.test.new;
         let seen = state_at(&self.test, &known.log, called.seen).unwrap_or_else(|| program.initial());
         (now != called.command).then(|| {
@@ -319,9 +333,10 @@ impl NodeObserver {
     fn compare(&self, known: &Known, index: u64, command: Option<&AppliedCommand>, after: &Instance) {
         let Some((_, step)) = known.log.range(..=index).next_back() else { return };
         let is_same = |applied: &AppliedCommand| {
-            step.call
-                .as_ref()
-                .is_some_and(|(_, it)| (&it.command, &it.response) == (&applied.command, &applied.response))
+            let is_same_response = self.reference.test.owner(applied.version).is_same_response;
+            step.call.as_ref().is_some_and(|(_, it)| {
+                it.command == applied.command && is_same_response(&it.response, &applied.response)
+            })
         };
         let Reference { test, invariants, .. } = &*self.reference;
         let witness = [Witness::Applied { node: self.node, index }];

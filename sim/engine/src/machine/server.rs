@@ -84,7 +84,7 @@ async fn answer(Server { node, side, reference }: &Server, request: Request) -> 
         };
     };
     let command = reference.calls(number, *side, commands[*side as usize].clone(), seen);
-    match reference.keys.call(node, *side, number, command).await {
+    match reference.keys.call(node, reference.test.program(*side), *side, number, command).await {
         // No command is at position 0, so the checks notice one that no node has applied.
         Ok(response) => Answer::Done(reference.place(number).unwrap_or(0), response.into(), *side),
         Err(RequestError::NotDone(Reason::Encoding(why))) => Answer::Refused(why),

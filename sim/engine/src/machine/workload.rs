@@ -18,7 +18,7 @@ use raft::machine::raw::Instance;
 
 use super::client::Client;
 use super::log::{LAST_NUMBERS, Log, is_operation};
-use super::program::{Side, Test, encoded};
+use super::program::{INTACT, Side, Test, encoded};
 use super::reached::reached;
 use super::reference::Reference;
 use super::server::{Answer, Request};
@@ -107,7 +107,17 @@ impl Worker {
         let (text, request) = if reads {
             ("read".to_owned(), Request::Read)
         } else {
-            let commands = self.test.commands(self.setup.context.seed, number, self.seen.each_ref());
+            let commands = match self.test.commands(self.setup.context.seed, number, self.seen.each_ref()) {
+                Ok(commands) => commands,
+                Err(why) => {
+                    self.setup
+                        .context
+                        .invariants
+                        .fail(Failure::new(INTACT, format!("a command would be refused: {why}")));
+                    // The run ends, so nobody must try again.
+                    return true;
+                }
+            };
             let show = |side| (self.test.program(side).show_command)(&commands[side as usize]);
             let (old, new) = (show(Side::Old), show(Side::New));
             let text = if old == new { new } else { format!("{old} on an old member, {new} on a new one") };
@@ -298,7 +308,8 @@ fn check_answers(test: &Test, record: &Record, log: &Log) -> Result<(), Failure>
         } else {
             log.get(index).and_then(|step| step.call.as_ref()).is_some_and(|(called, applied)| {
                 let response = program.versions.upgrade_response(applied.version, &applied.response);
-                *called == number && response.is_ok_and(|response| response == *answer)
+                *called == number
+                    && response.is_ok_and(|response| (program.is_same_response)(&response, answer))
             })
         };
         if !is_right {
