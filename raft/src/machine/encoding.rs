@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 
 pub(super) use digest::Purpose;
 use digest::{place_of_change, summarize};
-use nested_options::{PREFIX, Reader};
+use nested_options::PREFIX;
 use path::key_name;
 
 /// How many names are tested for one value. Each test decodes all of it.
@@ -51,12 +51,27 @@ pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     rmp_serde::to_vec_named(value).map_err(|error| cannot("encode", type_name::<T>(), &error))
 }
 
+/// Encodes a value plainly if its type reads that as the same one. Many types keep `Some(None)` by a function of their own, which
+/// worked in 0.3.0 and so must not wait for format 4. Also returns the digest for a round trip.
+pub(super) fn encode_compatibly<T: Serialize + DeserializeOwned>(
+    value: &T,
+) -> Result<(Vec<u8>, u64), String> {
+    let (bytes, original) = encode_with_digest(value)?;
+    if has_nested_options(&bytes) {
+        let plain = encode_plain(value)?;
+        if decode::<T>(&plain).and_then(|decoded| digest(&decoded, Purpose::RoundTrip)) == Ok(original) {
+            return Ok((plain, original));
+        }
+    }
+    Ok((bytes, original))
+}
+
 /// Encodes a value, and makes sure that decoding gives the same one.
 ///
 /// # Errors
 /// It would not. The message says where.
 pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
-    let (bytes, original) = encode_with_digest(value)?;
+    let (bytes, original) = encode_compatibly(value)?;
     let decoded: T = decode(&bytes)?;
     if digest(&decoded, Purpose::RoundTrip)? != original {
         let place = place_of_change(value, &decoded);
@@ -84,7 +99,7 @@ pub fn is_same_value<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) 
 /// The bytes are of another type. The message says how to fix it.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     let failed = |why: &dyn Display| cannot("read", type_name::<T>(), why);
-    let from_tree = || parse(bytes).map(|(tree, _)| T::deserialize(Reader::new(&tree)));
+    let from_tree = || parse(bytes).map(|(tree, _)| nested_options::read(tree));
     if has_nested_options(bytes) {
         return from_tree().ok_or_else(|| failed(&"it is damaged"))?.map_err(|error| failed(&error));
     }
@@ -160,6 +175,9 @@ pub(super) fn decode_whole<T: Serialize + DeserializeOwned>(
 /// untagged enums. A field that is missing then may only have another name, or be left out when empty. But such a field does not
 /// accept values of two different types without any effect.
 fn ignored_field<T: Serialize + DeserializeOwned>(bytes: &[u8], value: &T) -> Option<String> {
+    if has_nested_options(bytes) && encode(value).is_ok_and(|again| bytes.starts_with(&again)) {
+        return None;
+    }
     let again = encode_plain(value).ok().filter(|again| !bytes.starts_with(again))?;
     let ((stored, _), (known, _)) = (parse(bytes)?, parse(&again)?);
     let mut missing = Vec::new();
@@ -337,7 +355,7 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_types, reason = "a user's type may have them")]
     fn the_order_counts_in_lists_but_not_in_maps_and_sets() {
-        use std::collections::{HashMap, HashSet, VecDeque};
+        use std::collections::{HashMap, HashSet, LinkedList, VecDeque};
         fn of(value: impl Serialize) -> u64 {
             digest(&value, Purpose::Comparison).unwrap()
         }
@@ -346,8 +364,26 @@ mod tests {
         assert_ne!(of(map(0)), of(map(1)));
         assert_eq!(of((0..50).collect::<HashSet<u8>>()), of((0..50).collect::<HashSet<u8>>()));
         assert_ne!(of(vec![1, 2]), of(vec![2, 1]));
-        assert_ne!(of(&[1, 2][..]), of(&[2, 1][..]));
-        assert_ne!(of(VecDeque::from([1, 2])), of(VecDeque::from([2, 1])));
+        assert_eq!(
+            [of(&[1, 2][..]), of(VecDeque::from([1, 2])), of(LinkedList::from([1, 2]))],
+            [of(vec![1, 2]); 3]
+        );
+        assert_eq!(of(BTreeSet::from([1, 2])), of(HashSet::from([2, 1])));
+    }
+
+    #[test]
+    fn a_type_that_keeps_a_nested_option_by_itself_is_encoded_as_before() {
+        fn some<'de, D: serde::Deserializer<'de>>(inner: D) -> Result<Option<Option<String>>, D::Error> {
+            Option::deserialize(inner).map(Some)
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Patch {
+            #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "some")]
+            name: Option<Option<String>>,
+        }
+        let clear = Patch { name: Some(None) };
+        assert_eq!(encode_intact(&clear), encode_plain(&clear));
+        assert_eq!(decode(&encode(&clear).unwrap()), Ok(clear));
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub enum KeyError {
     #[error("{0}")]
     NoResponse(String),
     /// The call failed as [one without a key](super::Node::call) can. It can be repeated, also if its outcome is unknown.
+    /// *Not done* is only about this call: an earlier one with the key may have been applied.
     #[error(transparent)]
     Request(#[from] RequestError),
 }

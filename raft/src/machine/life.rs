@@ -7,6 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
 
@@ -20,7 +21,7 @@ use super::shared::Shared;
 use super::versions::Versions;
 use super::wire::Reply;
 use super::{backup, switch, timers};
-use crate::clock::BoxFuture;
+use crate::clock::{BoxFuture, unix_ms};
 use crate::core::SplitMix64;
 use crate::identity::IdentityError;
 use crate::internal::start_when_space_allows;
@@ -34,6 +35,9 @@ use crate::supervisor::{
 
 /// How many requests of other members may wait for this node's task.
 const REQUESTS_MAX: usize = 1024;
+
+/// A new leader warns if its clock is further behind the calendar time of the state.
+const CALENDAR_AHEAD_MAX: Duration = Duration::from_secs(60);
 
 /// Tells the milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -232,6 +236,14 @@ impl Service {
 /// Runs until the node has stopped.
 async fn raise_format_and_compare(calls: Arc<Calls>) {
     let lead = || async {
+        let calendar_ms = calls.shared.live().state.calendar_ms;
+        let ahead = Duration::from_millis(calendar_ms.saturating_sub(unix_ms(calls.clock.calendar_time())));
+        if ahead > CALENDAR_AHEAD_MAX {
+            tracing::warn!(
+                "the cluster's calendar is {} s ahead of this leader's clock, and stands still until that has caught up: check the clocks of all members",
+                ahead.as_secs()
+            );
+        }
         format::raise(&calls).await;
         compare::lead(&calls).await;
     };

@@ -37,7 +37,7 @@ pub(super) struct State {
     pub(super) applied: Applied,
     pub(super) time_ms: u64,
     /// The latest calendar time among the applied entries, since 1970.
-    calendar_ms: u64,
+    pub(super) calendar_ms: u64,
     /// Depends on all responses so far, so that members can compare them. 0 before the first command.
     pub(super) hash: u64,
     /// The newest format among the applied entries.
@@ -238,7 +238,7 @@ impl State {
         Ok((reply, effect))
     }
 
-    /// If not, the caller translates its command again, because it must know which version answers.
+    /// Whether the state has this version. If it has not, the caller translates its command again, because it must know which version answers.
     fn takes_commands_of(&self, versions: &Versions, version: u32) -> Result<bool, Fault> {
         if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
             return Ok(false);
@@ -326,25 +326,23 @@ impl State {
             return Ok((Reply::BadResponse(why), Effect::None));
         }
         let applied = self.about_to_apply(index);
-        let (response, reply) =
-            match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format) {
-                Ok(Response { bytes, digest }) => {
-                    match digest {
-                        Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
-                        None => self.add_to_hash(index, &bytes),
-                    }
-                    let response = Bytes::from(bytes);
-                    (response.clone(), Reply::Done(response))
-                }
-                Err(ApplyError::BadResponse(error)) => {
-                    self.add_to_hash(index, &[]);
-                    (Bytes::new(), Reply::BadResponse(error))
-                }
-                Err(ApplyError::Misfit(misfit)) => {
-                    return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
-                }
-                Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
-            };
+        let response = match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format)
+        {
+            Ok(response) => response,
+            Err(ApplyError::BadResponse(error)) => Response { bytes: Err(error), digest: None },
+            Err(ApplyError::Misfit(misfit)) => {
+                return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
+            }
+            Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
+        };
+        match response.digest {
+            Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
+            None => self.add_to_hash(index, response.bytes.as_deref().unwrap_or_default()),
+        }
+        let (response, reply) = match response.bytes.map(Bytes::from) {
+            Ok(bytes) => (bytes.clone(), Reply::Done(bytes)),
+            Err(error) => (Bytes::new(), Reply::BadResponse(error)),
+        };
         self.forget_spent();
         Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
     }

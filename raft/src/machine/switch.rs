@@ -60,7 +60,7 @@ async fn try_switch(calls: &Arc<Calls>, from: u32) -> Result<(), String> {
     if !obstacles.is_empty() && !crate::mutant!("machine-switch-early") {
         return Err(obstacles.join("; "));
     }
-    // The new version may rely on the calendar time, unless a member runs it on a release without that.
+    // The new version may rely on the calendar time, unless a member runs it on a release without that: then it cannot use it.
     match format::ask(calls).await {
         Ok(()) | Err(Obstacle::OldRelease(_)) => {}
         Err(obstacle) => return Err(obstacle.to_string()),

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoding::{
-    Misfit, Purpose, UnknownFields, decode, decode_whole, difference, digest, encode, encode_intact,
-    encode_plain, parse,
+    Misfit, Purpose, UnknownFields, decode, decode_whole, difference, digest, encode, encode_compatibly,
+    encode_intact, encode_plain, parse,
 };
 use super::keys::KeyLimits;
 use super::wire::FORMAT_4;
@@ -127,7 +127,7 @@ impl Versions {
                     UnknownFields::Refuse => decode_whole(command, unknown)?,
                     UnknownFields::Warn => decode(command).map_err(Misfit::Unreadable)?,
                 };
-                encode(&command).map_err(Misfit::Unreadable)
+                encode_compatibly(&command).map(|(bytes, _)| bytes).map_err(Misfit::Unreadable)
             },
             digest_command: |command| digest(&decode::<M::Command>(command)?, Purpose::Comparison),
             conversion,
@@ -235,7 +235,8 @@ pub enum ApplyError {
 
 /// An encoded response.
 pub(super) struct Response {
-    pub(super) bytes: Vec<u8>,
+    /// The error says why it would not arrive intact.
+    pub(super) bytes: Result<Vec<u8>, String>,
     /// What members compare from format 4 on. Before that, they compare the bytes.
     pub(super) digest: Option<u64>,
 }
@@ -243,9 +244,9 @@ pub(super) struct Response {
 impl Response {
     fn of<T: Serialize + DeserializeOwned>(response: &T, format: u8) -> Result<Self, String> {
         if format < FORMAT_4 {
-            return Ok(Self { bytes: encode_plain(response)?, digest: None });
+            return Ok(Self { bytes: encode_plain(response), digest: None });
         }
-        Ok(Self { bytes: encode_intact(response)?, digest: Some(digest(response, Purpose::Comparison)?) })
+        Ok(Self { bytes: encode_intact(response), digest: Some(digest(response, Purpose::Comparison)?) })
     }
 }
 
@@ -375,7 +376,7 @@ impl Instance {
         unknown: UnknownFields,
         context: &Context,
     ) -> Result<Vec<u8>, ApplyError> {
-        self.0.run(command, unknown, context, FORMAT_4).map(|response| response.bytes)
+        self.0.run(command, unknown, context, FORMAT_4)?.bytes.map_err(ApplyError::BadResponse)
     }
 
     /// The same for a state of any format.

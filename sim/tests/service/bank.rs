@@ -143,6 +143,7 @@ fn clients_that_repeat_their_requests_get_each_booked_once() {
 /// The simulation finds a worker that confirms a payout although the provider has not answered.
 pub(crate) fn a_lost_payout_is_found(outside: &Crate) {
     let outbox = include_str!("../../../raft/examples/bank/src/outbox.rs");
+    assert!(outbox.contains("if has_arrived {"), "the worker has changed, so plant the mistake anew");
     outside.write("outbox.rs", &outbox.replace("if has_arrived {", "if has_arrived || cents > 0 {"));
     outside.write("bank.rs", include_str!("../../../raft/examples/bank/src/bank.rs"));
     outside.write("simulation.rs", &include_str!("../bank.rs").replace("../../raft/examples/bank/src/", ""));

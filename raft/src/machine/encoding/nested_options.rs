@@ -8,7 +8,7 @@
 
 use rmpv::Value;
 use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer, MapDeserializer, SeqDeserializer};
-use serde::de::{Deserializer, IntoDeserializer, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 
 use super::digest::NilInSome;
 use super::path::{PathError, key_name};
@@ -64,9 +64,31 @@ pub(super) fn refuse(value: &Value) -> Result<(), PathError> {
     }
 }
 
+/// Decodes a tree. A type that makes `Some(None)` of a nil by itself cannot read the extension, so it gets plain nils.
+pub(super) fn read<T: DeserializeOwned>(mut tree: Value) -> Result<T, PathError> {
+    T::deserialize(Reader::new(&tree)).or_else(|error| {
+        restore_nils(&mut tree);
+        T::deserialize(Reader::new(&tree)).map_err(|_| error)
+    })
+}
+
+fn restore_nils(value: &mut Value) {
+    match value {
+        Value::Ext(SOME, _) => *value = Value::Nil,
+        Value::Array(items) => items.iter_mut().for_each(restore_nils),
+        Value::Map(entries) => {
+            for (key, value) in entries {
+                restore_nils(key);
+                restore_nils(value);
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Decodes a value as `rmp_serde` does, and also nested options. Its errors have a path.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'de> {
+struct Reader<'de> {
     value: &'de Value,
     /// How many of the `Some` around a nil were visited already.
     somes_read: u8,
@@ -82,7 +104,7 @@ enum Place<'de> {
 }
 
 impl<'de> Reader<'de> {
-    pub(super) const fn new(value: &'de Value) -> Self {
+    const fn new(value: &'de Value) -> Self {
         Self { value, somes_read: 0, place: Place::Same }
     }
 

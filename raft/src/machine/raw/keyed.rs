@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::RawNode;
 use crate::core::{Reason, RequestError};
 use crate::machine::calls::{Calls, other_version};
-use crate::machine::keys::{FirstCall, KeyError, KeyedCall, KeyedReply};
+use crate::machine::keys::{FirstCall, KeyError, KeyLimits, KeyedCall, KeyedReply};
 use crate::machine::versions::Versions;
 use crate::machine::wire::{Reply, Request};
 
@@ -19,10 +19,14 @@ pub(super) async fn call(
     sent: &AtomicBool,
 ) -> Result<Result<Vec<u8>, KeyError>, RequestError> {
     let versions = &calls.shared.versions;
+    // The key also guards the attempts of this call, so it must outlive them.
+    let attempts_ms = u64::try_from(calls.timeout.saturating_mul(2).as_millis()).unwrap_or(u64::MAX);
+    let limits =
+        KeyLimits { lifetime_ms: versions.key_limits.lifetime_ms.max(attempts_ms), ..versions.key_limits };
     loop {
         let (version, translated) = RawNode::in_current_version(calls, command).await?;
         let fingerprint = versions.fingerprint(version, &translated).map_err(Reason::Encoding)?;
-        let call = KeyedCall { key, limits: versions.key_limits, version, fingerprint, command: &translated };
+        let call = KeyedCall { key, limits, version, fingerprint, command: &translated };
         let reply = match calls.deliver(|| Request::AppendKeyed(call), sent).await? {
             Reply::Done(reply) => postcard::from_bytes(&reply),
             Reply::BadResponse(why) => return Ok(Err(KeyError::NoResponse(why))),
