@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use crate::report::Counts;
 
 /// The kind of a command that is no variant of an enum.
+#[cfg(any(test, madsim))]
 pub(crate) const ANY_COMMAND: &str = "Command";
 
 /// Something that a run counts, for each kind of command or without one.
