@@ -4,11 +4,11 @@ use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::changes::Changes;
-use super::encoding::{decode, encode};
+use super::encoding::{decode, encode_intact};
 use super::healing::Healing;
+use super::keys::KeyError;
 use super::metrics::Metrics;
 use super::observer::{Observer, Typed};
 use super::options::Options;
@@ -17,6 +17,7 @@ use super::recovery::Recovery;
 use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
+use crate::clock::unix_ms;
 use crate::core::{LogId, NodeId, Reason, RequestError};
 use crate::node::{Environment, RaftHandle, StartError, StopReason};
 use crate::recovery::RecoveryError;
@@ -60,6 +61,12 @@ impl<M: Machine> Clone for Node<M> {
     fn clone(&self) -> Self {
         Self { raw: self.raw.clone(), machine: PhantomData }
     }
+}
+
+/// The handle that users know, for a member that the simulator has started with the versions of `M`.
+#[must_use]
+pub fn typed_node<M: Machine>(raw: RawNode) -> Node<M> {
+    Node { raw, machine: PhantomData }
 }
 
 impl<M: Machine> Node<M> {
@@ -119,7 +126,9 @@ impl<M: Machine> Node<M> {
         let observer = observer.map(|observer| {
             Arc::new(Typed { observer, versions: Arc::clone(&versions) }) as Arc<dyn RawObserver>
         });
-        let parts = Parts { versions, environment, observer, wall_clock: Some(Arc::new(unix_ms)) };
+        let clock = Arc::clone(&environment.clock);
+        let wall_clock = Arc::new(move || unix_ms(clock.calendar_time()));
+        let parts = Parts { versions, environment, observer, wall_clock: Some(wall_clock) };
         Ok(Self { raw: RawNode::start(known, parts).await?, machine: PhantomData })
     }
 
@@ -140,13 +149,46 @@ impl<M: Machine> Node<M> {
     /// Dropping the future does not cancel the command.
     ///
     /// # Errors
-    /// [`NotDone`](RequestError::NotDone): the command was not applied and never will be. With [`Reason::Encoding`], the
-    /// cluster may still be at a [version](Machine::VERSION) that does not understand it.
+    /// [`NotDone`](RequestError::NotDone): the command was not applied and never will be. With [`Reason::Encoding`], it would
+    /// not arrive as it was sent, or the cluster is still at a [version](Machine::VERSION) that does not understand it.
     /// [`Unknown`](RequestError::Unknown): it may have been applied, or may still be. Read the state to find out.
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
-        let command = encode(&command).map_err(Reason::Encoding)?;
-        let response = self.raw.call(&command).await?;
+        let response = self.raw.call_checked(encode_intact(&command)).await?;
         decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
+    }
+
+    /// Applies a command once for each idempotency key, so that your own clients can repeat a request whose outcome they do not know.
+    ///
+    /// The client chooses the key, such as a UUID, and sends it again with each repetition. Any member then returns the response to the
+    /// first call, also after restarts, for at least [`Machine::KEY_LIFETIME`]. All clients share one set of keys: if they do not trust
+    /// each other, put the client's name in front of its key.
+    ///
+    /// ```
+    /// # use raft::machine::{KeyError, Node, Options};
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Sum(i64);
+    /// # impl raft::machine::Machine for Sum {
+    /// #     type Command = i64;
+    /// #     type Response = i64;
+    /// #     fn apply(&mut self, add: i64, _: &raft::machine::Context) -> i64 { self.0 += add; self.0 }
+    /// # }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let node = Node::<Sum>::start(Options::new(1, dir.path(), [(1, "127.0.0.1:0")])).await?;
+    /// assert_eq!(node.call_with_key("order-17", 5).await, Ok(5));
+    /// assert_eq!(node.call_with_key("order-17", 5).await, Ok(5));
+    /// assert_eq!(node.call_with_key("order-17", 6).await, Err(KeyError::Reused));
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`KeyError`]. While a member runs a release before 0.4.0, the call is not done, with [`Reason::Encoding`].
+    pub async fn call_with_key(&self, key: &str, command: M::Command) -> Result<M::Response, KeyError> {
+        let response = self.raw.call_checked_with_key(key, encode_intact(&command)).await?;
+        decode(&response).map_err(KeyError::NoResponse)
     }
 
     /// Reads the state. The result contains every command that had succeeded before this call, on any member
@@ -231,7 +273,7 @@ impl<M: Machine> Node<M> {
     /// Explains the recent elections and stalls, from what all members that answer within a second have seen. Needs no leader. Its
     /// `to_string()` has a line for each.
     pub async fn why(&self) -> Report {
-        self.raw.why(unix_ms()).await
+        self.raw.why(unix_ms(self.raw.calls().clock.calendar_time())).await
     }
 
     /// The [version](Machine::VERSION) of the cluster's state, linearizable. Before the first command, that of `M`.
@@ -318,7 +360,7 @@ impl<M: Machine> Node<M> {
     ) -> Result<Recovery<M>, RecoveryError> {
         let raw = Box::pin(RawRecovery::prepare(Arc::new(Versions::of::<M>()), options, environment, others))
             .await?;
-        Ok(Recovery { raw, unix_ms, machine: PhantomData })
+        Ok(Recovery { raw, machine: PhantomData })
     }
 
     /// Adds a member. Works on every member. Start the new one before, with [`Options::joining`]. Returns when it has
@@ -369,14 +411,4 @@ impl<M: Machine> Node<M> {
     pub fn healing_error(&self) -> Option<&HealingError> {
         self.raw.healing_error()
     }
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "it labels explanations, and a single member chooses the first index of a new cluster"
-)]
-fn unix_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

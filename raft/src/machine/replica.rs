@@ -8,7 +8,7 @@ use super::position::PositionFile;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
 use super::versions::Instance;
-use super::wire::{Content, Reply, unpack_entry};
+use super::wire::{Content, Reply, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
 use crate::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -24,6 +24,9 @@ pub trait RawObserver: Send + Sync + 'static {
 
     /// The state was replaced by that of a snapshot; `None` if no command was applied before that.
     fn restored(&self, last: Index, after: Option<&Instance>);
+
+    /// The type has panicked at this command, or without one at its deadline. The member stops.
+    fn panicked(&self, _index: Index, _command: Option<&[u8]>, _before: &Instance) {}
 }
 
 /// Applies the log. The state is only in memory: a start rebuilds it from the newest snapshot and the log.
@@ -68,7 +71,9 @@ impl Replica {
         let (shared, index) = (&*self.shared, entry.index);
         let mut is_skipped = false;
         let culprit = || match &entry.payload {
-            Payload::Command(bytes) if matches!(unpack_entry(bytes), Some((_, Content::Timer { .. }, _))) => {
+            Payload::Command(bytes)
+                if matches!(unpack_entry(bytes), Some(Unpacked { content: Content::Timer { .. }, .. })) =>
+            {
                 "`on_deadline`"
             }
             _ => "`apply`",
@@ -86,14 +91,15 @@ impl Replica {
             let (reply, effect) = result?;
             self.hashes.record(index, state.hash);
             match &effect {
-                Effect::None => {}
-                Effect::Command(command) => {
-                    shared.publish(command, entry.term <= self.log_end.term && index <= self.log_end.index);
-                }
+                Effect::None | Effect::Sample | Effect::Verdict { .. } => {}
+                Effect::Command(command) => shared.publish(command, self.is_replay(entry)),
                 Effect::Switch => shared.publish_state(),
             }
             Ok((reply, effect))
         });
+        if let Err(Fault::Panicked(_)) = &applied {
+            self.observe_panic(entry);
+        }
         let (reply, effect) = applied.map_err(|fault| match fault {
             Fault::Unsupported(why) => unsupported(format!("cannot apply the entry at {index}"), why),
             // The other members will panic at the same entry.
@@ -102,6 +108,7 @@ impl Replica {
                 format!("{panic}; correct it or set `Machine::SKIPS_PANICS`, and start all members again"),
             ),
         })?;
+        self.compare(entry, &effect)?;
         self.observe(&effect);
         self.journal.push(entry.clone());
         if is_skipped {
@@ -115,6 +122,29 @@ impl Replica {
         Ok(reply)
     }
 
+    /// Whether the log had this entry at the start.
+    fn is_replay(&self, entry: &Entry) -> bool {
+        entry.term <= self.log_end.term && entry.index <= self.log_end.index
+    }
+
+    /// Does this member's part in a [comparison](super::calls::compare) of the states.
+    fn compare(&self, entry: &Entry, effect: &Effect) -> Result<(), StateMachineError> {
+        let comparison = &self.shared.comparison;
+        match *effect {
+            Effect::Sample if !self.is_replay(entry) => {
+                comparison.take_sample(entry.index, &self.shared.live().state.machine);
+            }
+            Effect::Verdict { sample, digest } if comparison.differs(sample, digest) => {
+                let advice = "the type breaks a rule of `Machine`, or was changed without a new `Machine::VERSION`; correct \
+                              it, and replace this member by an empty one";
+                let context = format!("this member's state at {sample} differs from that of a quorum");
+                return Err(unsupported(context, advice.to_owned()));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn observe(&self, effect: &Effect) {
         if let (Effect::Switch, Some(version)) = (effect, self.shared.version()) {
             tracing::info!(version, "the state has a new version");
@@ -122,13 +152,20 @@ impl Replica {
         let Some(observer) = &self.observer else { return };
         let state = &self.shared.live().state;
         match effect {
-            Effect::None => {}
+            Effect::None | Effect::Sample | Effect::Verdict { .. } => {}
             Effect::Command(command) => observer.applied(command, &state.machine),
             Effect::Switch => {
                 let applied = Applied { last: state.visible_id(state.applied.last), ..state.applied.clone() };
                 observer.switched(&applied, &state.machine);
             }
         }
+    }
+
+    fn observe_panic(&self, entry: &Entry) {
+        let (Some(observer), Payload::Command(bytes)) = (&self.observer, &entry.payload) else { return };
+        let command =
+            unpack_entry(bytes).and_then(|entry| entry.content.command()).map(|(_, command)| command);
+        observer.panicked(entry.index, command, &self.shared.live().state.machine);
     }
 
     /// Rebuilds the state as it was before the current entry. If `apply` is not deterministic, that may fail: the state is then

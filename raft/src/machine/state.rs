@@ -2,10 +2,10 @@
 //!
 //! A snapshot is a MessagePack map. Format 1 has the keys `time_ms`, `hash`, `sessions` and `machine`. Format 2 begins with
 //! `format` and `version`, which 0.1.0 ignores. From version 2 of the type on, the last key is `state`, so that 0.1.0 stops.
-//! Format 3 adds `spent` and `index_offset`.
+//! Format 3 adds `spent` and `index_offset`, and format 4 `calendar_ms` and `keys`.
 
 use std::io::{self, BufWriter, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use rmp_serde::encode::write_named;
@@ -13,10 +13,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Context;
-use super::encoding::{Misfit, UnknownFields};
+use super::encoding::{UnknownFields, needs_format_4};
+use super::keys::{KeyedCall, KeyedReply, Keys};
 use super::sessions::Sessions;
-use super::versions::{ApplyError, Instance, Versions};
-use super::wire::{Body, Content, FORMAT_MAX, Reply, Stamp, unpack_entry};
+use super::versions::{ApplyError, Instance, Response, Versions};
+use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, pack, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
 
@@ -35,11 +36,14 @@ pub(super) struct State {
     /// Not encoded: a snapshot's header has it.
     pub(super) applied: Applied,
     pub(super) time_ms: u64,
+    /// The latest calendar time among the applied entries, since 1970.
+    pub(super) calendar_ms: u64,
     /// Depends on all responses so far, so that members can compare them. 0 before the first command.
     pub(super) hash: u64,
     /// The newest format among the applied entries.
-    format: u8,
+    pub(super) format: u8,
     sessions: Sessions,
+    keys: Keys,
     /// A deadline for which the type was called, and that it still names. If the call was undone, also when to repeat it.
     spent: Option<(u64, Option<u64>)>,
     /// Added to positions in the log before a user sees them.
@@ -55,6 +59,7 @@ pub struct AppliedCommand {
     pub index: u64,
     /// Its time.
     pub time: Duration,
+    calendar_time: SystemTime,
     /// The version that has applied it.
     pub version: u32,
     /// The command.
@@ -65,11 +70,26 @@ pub struct AppliedCommand {
     pub is_timer: bool,
 }
 
+impl AppliedCommand {
+    /// The context that it was applied with.
+    #[must_use]
+    pub fn context(&self) -> Context {
+        Context::new(self.index, self.time).with_calendar_time(self.calendar_time)
+    }
+}
+
 /// What an entry has done to the user's state.
 pub(super) enum Effect {
     None,
     Command(AppliedCommand),
     Switch,
+    /// Nothing, but the state is to be [compared](super::calls::compare).
+    Sample,
+    /// Nothing, but a quorum had this digest at an earlier sample.
+    Verdict {
+        sample: Index,
+        digest: u32,
+    },
 }
 
 /// Why an entry cannot be applied.
@@ -80,10 +100,14 @@ pub(super) enum Fault {
     Panicked(String),
 }
 
-/// The user's type cannot decode its own encoding of the state.
+/// Why a snapshot would not give the state back.
 #[derive(Debug, thiserror::Error)]
-#[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
-pub(super) struct Unreadable(Misfit);
+pub(super) enum Unreadable {
+    #[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
+    ByType(String),
+    #[error("the state has {0}, which raftkv 0.3.0 would lose; update all members")]
+    ByOldRelease(String),
+}
 
 /// What to do with the command in an entry.
 #[derive(Clone, Copy)]
@@ -95,9 +119,18 @@ pub(super) enum Mode<'a> {
 
 impl State {
     pub(super) fn new(versions: &Versions) -> Self {
-        let (applied, sessions, machine) =
-            (Applied::default(), Sessions::default(), versions.oldest().initial());
-        Self { applied, time_ms: 0, hash: 0, format: 1, sessions, spent: None, index_offset: 0, machine }
+        Self {
+            applied: Applied::default(),
+            time_ms: 0,
+            calendar_ms: 0,
+            hash: 0,
+            format: 1,
+            sessions: Sessions::default(),
+            keys: Keys::default(),
+            spent: None,
+            index_offset: 0,
+            machine: versions.oldest().initial(),
+        }
     }
 
     /// The version of the type; `None` in a new cluster, which can still begin at any version.
@@ -117,7 +150,7 @@ impl State {
     /// Makes this the first state of a recovered cluster. Another one may have begun with the same state, or a later one. No cluster has
     /// a million entries per second, so the microseconds since 1970 are beyond their indexes too.
     pub(super) fn mark_recovered(&mut self, unix_ms: u64) {
-        self.format = FORMAT_MAX;
+        self.format = FORMAT_4;
         if !crate::mutant!("machine-index-reused") {
             // The clock must be a second ahead, for the entries that are lost.
             let ahead = unix_ms.saturating_mul(1_000).saturating_sub(self.visible(self.applied.last.index));
@@ -160,14 +193,23 @@ impl State {
         entry: &Bytes,
         mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
-        let (time_ms, content, format) =
+        let Unpacked { time_ms, calendar_ms, content, format } =
             unpack_entry(entry).ok_or_else(|| Fault::Unsupported(NEWER_RELEASE.to_owned()))?;
         self.time_ms = self.time_ms.max(time_ms);
+        if calendar_ms > self.calendar_ms || crate::mutant!("machine-calendar-goes-back") {
+            self.calendar_ms = calendar_ms;
+        }
         self.format = self.format.max(format);
+        self.keys.expire(self.time_ms);
         let body = match content {
             Content::Body(body) => body,
             Content::Timer { version } => {
                 return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
+            }
+            Content::Keyed(call) => return self.call_with_key(versions, index, entry, &call, mode),
+            Content::Sample => return Ok((Reply::Nothing, Effect::Sample)),
+            Content::Verdict { sample, digest } => {
+                return Ok((Reply::Nothing, Effect::Verdict { sample, digest }));
             }
         };
         let (version, stamp, command) = match body {
@@ -184,20 +226,50 @@ impl State {
         if let Some(reply) = self.sessions.reply(&stamp) {
             return Ok((reply, Effect::None));
         }
-        // The caller translates it again, because it must know which version answers.
-        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+        if !self.takes_commands_of(versions, version)? {
             return Ok((Reply::Nothing, Effect::None));
+        }
+        let (reply, effect) = self.call(index, entry.slice_ref(command), unknown_fields(format), mode)?;
+        let response = match &effect {
+            Effect::Command(applied) => Some(&applied.response),
+            _ => None,
+        };
+        self.sessions.keep(&stamp, response);
+        Ok((reply, effect))
+    }
+
+    /// Whether the state has this version. If it has not, the caller translates its command again, because it must know which version answers.
+    fn takes_commands_of(&self, versions: &Versions, version: u32) -> Result<bool, Fault> {
+        if version != self.version().unwrap_or(1) && !crate::mutant!("machine-stale-call") {
+            return Ok(false);
         }
         if self.version().is_none() {
             versions.get(version).map_err(Fault::Unsupported)?;
         }
-        if let Mode::Skip(panic) = mode {
-            self.answered(index, &stamp, None);
-            let reply =
-                Reply::BadResponse(format!("the command was skipped, because `apply` panicked: {panic}"));
-            return Ok((reply, Effect::None));
+        Ok(true)
+    }
+
+    fn call_with_key(
+        &mut self,
+        versions: &Versions,
+        index: Index,
+        entry: &Bytes,
+        call: &KeyedCall<'_>,
+        mode: Mode<'_>,
+    ) -> Result<(Reply, Effect), Fault> {
+        if let Some(reply) = self.keys.reply(call) {
+            return Ok((keyed_reply(&reply), Effect::None));
         }
-        self.call(index, &stamp, entry.slice_ref(command), unknown_fields(format))
+        if !self.takes_commands_of(versions, call.version)? {
+            return Ok((Reply::Nothing, Effect::None));
+        }
+        let (reply, effect) = self.call(index, entry.slice_ref(call.command), UnknownFields::Refuse, mode)?;
+        let Reply::Done(response) = reply else {
+            self.keys.keep(call, self.time_ms, None);
+            return Ok((reply, effect));
+        };
+        let first = self.keys.keep(call, self.time_ms, Some(&response));
+        Ok((keyed_reply(&KeyedReply::First(first)), effect))
     }
 
     /// The state decides whether the deadline has come. So a second entry for the same deadline does nothing.
@@ -218,20 +290,12 @@ impl State {
         else {
             return Ok(Effect::None);
         };
-        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
         let effect = match mode {
             Mode::Skip(_) => Effect::None,
             Mode::Apply => {
-                self.machine.on_deadline(&Context::new(visible, time)).map_err(Fault::Panicked)?;
-                let (command, response) = Default::default();
-                Effect::Command(AppliedCommand {
-                    index: visible,
-                    time,
-                    version,
-                    command,
-                    response,
-                    is_timer: true,
-                })
+                let applied = AppliedCommand { is_timer: true, ..self.about_to_apply(index) };
+                self.machine.on_deadline(&applied.context()).map_err(Fault::Panicked)?;
+                Effect::Command(applied)
             }
         };
         self.add_to_hash(index, if let Mode::Apply = mode { b"\xc1timer" } else { SKIPPED });
@@ -252,41 +316,48 @@ impl State {
     fn call(
         &mut self,
         index: Index,
-        stamp: &Stamp,
         command: Bytes,
         unknown: UnknownFields,
+        mode: Mode<'_>,
     ) -> Result<(Reply, Effect), Fault> {
-        let (time, visible) = (Duration::from_millis(self.time_ms), self.visible(index));
-        let (response, reply) = match self.machine.apply(&command, unknown, &Context::new(visible, time)) {
-            Ok(response) => {
-                let response = Bytes::from(response);
-                (response.clone(), Reply::Done(response))
-            }
-            Err(ApplyError::BadResponse(error)) => (Bytes::new(), Reply::BadResponse(error)),
+        if let Mode::Skip(panic) = mode {
+            self.add_to_hash(index, SKIPPED);
+            let why = format!("the command was skipped, because `apply` panicked: {panic}");
+            return Ok((Reply::BadResponse(why), Effect::None));
+        }
+        let applied = self.about_to_apply(index);
+        let response = match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format)
+        {
+            Ok(response) => response,
+            Err(ApplyError::BadResponse(error)) => Response { bytes: Err(error), digest: None },
             Err(ApplyError::Misfit(misfit)) => {
                 return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
             }
             Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
         };
-        self.answered(index, stamp, Some(&response));
+        match response.digest {
+            Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
+            None => self.add_to_hash(index, response.bytes.as_deref().unwrap_or_default()),
+        }
+        let (response, reply) = match response.bytes.map(Bytes::from) {
+            Ok(bytes) => (bytes.clone(), Reply::Done(bytes)),
+            Err(error) => (Bytes::new(), Reply::BadResponse(error)),
+        };
         self.forget_spent();
-        let version = self.machine.version();
-        Ok((
-            reply,
-            Effect::Command(AppliedCommand {
-                index: visible,
-                time,
-                version,
-                command,
-                response,
-                is_timer: false,
-            }),
-        ))
+        Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
     }
 
-    fn answered(&mut self, index: Index, stamp: &Stamp, response: Option<&Bytes>) {
-        self.add_to_hash(index, response.map_or(SKIPPED, |response| &response[..]));
-        self.sessions.keep(stamp, response);
+    /// Describes the entry at `index`, without its command and response.
+    fn about_to_apply(&self, index: Index) -> AppliedCommand {
+        AppliedCommand {
+            index: self.visible(index),
+            time: Duration::from_millis(self.time_ms),
+            calendar_time: SystemTime::UNIX_EPOCH + Duration::from_millis(self.calendar_ms),
+            version: self.machine.version(),
+            command: Bytes::new(),
+            response: Bytes::new(),
+            is_timer: false,
+        }
     }
 
     fn add_to_hash(&mut self, index: Index, bytes: &[u8]) {
@@ -322,22 +393,34 @@ impl State {
             write_pair(out, "format", &self.format)?;
             write_pair(out, "version", &version)?;
         }
-        if self.format >= 3 {
+        if self.format >= FORMAT_3 {
             write_pair(out, "spent", &self.spent)?;
             write_pair(out, "index_offset", &self.index_offset)?;
+        }
+        if self.format >= FORMAT_4 {
+            write_pair(out, "calendar_ms", &self.calendar_ms)?;
+            write_pair(out, "keys", &self.keys)?;
         }
         write_pair(out, "time_ms", &self.time_ms)?;
         write_pair(out, "hash", &self.hash)?;
         write_pair(out, "sessions", &self.sessions)?;
         write_named(out, if version == 1 { "machine" } else { "state" }).map_err(disk_error)?;
+        out.write_all(&self.encode_machine().map_err(io::Error::other)?)?;
+        out.flush()
+    }
+
+    fn encode_machine(&self) -> Result<Vec<u8>, Unreadable> {
         // The state of a new cluster is never decoded: a start takes the type's default.
         if self.version().is_none() || crate::mutant!("machine-snapshot-unread") {
-            self.machine.write_to(out).map_err(disk_error)?;
-        } else {
-            let encoded = self.machine.encode_readable(unknown_fields(self.format));
-            out.write_all(&encoded.map_err(|misfit| io::Error::other(Unreadable(misfit)))?)?;
+            return self.machine.encode().map_err(Unreadable::ByType);
         }
-        out.flush()
+        let encoded = self.machine.encode_intact().map_err(Unreadable::ByType)?;
+        if self.format < FORMAT_4
+            && let Some(part) = needs_format_4(&encoded)
+        {
+            return Err(Unreadable::ByOldRelease(part));
+        }
+        Ok(encoded)
     }
 
     /// Decodes a snapshot.
@@ -347,11 +430,13 @@ impl State {
         loop {
             match take::<String>(&mut rest)?.as_str() {
                 "format" => state.format = take(&mut rest)?,
-                _ if state.format > FORMAT_MAX => return Err(NEWER_RELEASE.to_owned()),
+                _ if state.format > FORMAT_4 => return Err(NEWER_RELEASE.to_owned()),
                 "version" => version = take(&mut rest)?,
                 "spent" => state.spent = take(&mut rest)?,
                 "index_offset" => state.index_offset = take(&mut rest)?,
                 "time_ms" => state.time_ms = take(&mut rest)?,
+                "calendar_ms" => state.calendar_ms = take(&mut rest)?,
+                "keys" => state.keys = take(&mut rest)?,
                 "hash" => state.hash = take(&mut rest)?,
                 "sessions" => state.sessions = take(&mut rest)?,
                 "machine" | "state" => break,
@@ -371,6 +456,13 @@ const SKIPPED: &[u8] = b"\xc1skipped";
 
 /// The first byte of a MessagePack map, without its length.
 const MAP: u8 = 0x80;
+
+fn keyed_reply(reply: &KeyedReply) -> Reply {
+    match pack(reply) {
+        Ok(bytes) => Reply::Done(bytes.into()),
+        Err(reason) => Reply::BadResponse(reason.to_string()),
+    }
+}
 
 fn unknown_fields(format: u8) -> UnknownFields {
     if format == 1 { UnknownFields::Warn } else { UnknownFields::Refuse }

@@ -3,8 +3,9 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::core::{Configuration, NodeId, Term};
+use crate::machine::keys::{FirstCall, KeyLimits, KeyedCall, KeyedReply};
 use crate::machine::versions::Versions;
-use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_timer};
+use crate::machine::wire::{Body, Stamp, pack, pack_entry, pack_format_4, pack_timer};
 use crate::machine::{Context, Machine, Previous, encode};
 use testkit::golden_bytes::{check_text, hex};
 
@@ -220,6 +221,114 @@ fn a_full_disk_is_reported_as_such() {
     assert_eq!(error.source.kind(), io::ErrorKind::StorageFull);
 }
 
+/// Answers with the calendar time.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Calendar;
+
+impl Machine for Calendar {
+    type Command = ();
+    type Response = u64;
+
+    fn apply(&mut self, (): (), context: &Context) -> u64 {
+        crate::clock::unix_ms(context.calendar_time())
+    }
+}
+
+fn entry_4(index: u64, time_ms: u64, calendar_ms: u64, content: &Content<'_>) -> Entry {
+    let payload = Payload::Command(pack_format_4(time_ms, calendar_ms, content).unwrap());
+    Entry { term: Term(1), index: Index(index), payload }
+}
+
+#[test]
+fn the_calendar_time_never_goes_back_also_after_a_snapshot() {
+    let command = encode(&()).unwrap();
+    let body = |index| Body::call(1, stamp(index), &command);
+    let at = |index, calendar_ms| entry_4(index, 0, calendar_ms, &Content::Body(body(index)));
+    let shows = |calendar_ms: u64| Reply::Done(encode(&calendar_ms).unwrap().into());
+    let mut replica = opened::<Calendar>();
+    let replies = replica.apply(&[entry(2, 0, &body(2)), at(3, 500), at(4, 400)]).unwrap();
+    assert_eq!(replies, [shows(0), shows(500), shows(500)]);
+
+    let mut replica = install::<Calendar>(&snapshot(&mut replica), 4).unwrap();
+    let replies = replica.apply(&[at(5, 499), entry(6, 0, &body(6)), at(7, 501)]).unwrap();
+    assert_eq!(replies, [shows(500), shows(500), shows(501)]);
+}
+
+/// Answers with a nested option, and keeps it.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Limit {
+    limit: Option<Option<u8>>,
+}
+
+impl Machine for Limit {
+    type Command = ();
+    type Response = Option<Option<u8>>;
+
+    fn apply(&mut self, (): (), _: &Context) -> Self::Response {
+        self.limit = Some(None);
+        self.limit
+    }
+}
+
+#[test]
+fn nested_options_are_written_only_in_format_4() {
+    let command = encode(&()).unwrap();
+    let body = |index| Body::call(1, stamp(index), &command);
+    let mut replica = opened::<Limit>();
+    let nil = Reply::Done(Bytes::from_static(b"\xc0"));
+    assert_eq!(replica.apply(&[entry(2, 0, &body(2))]).unwrap(), [nil], "as a member on 0.3.0 answers");
+    let refusal = replica.begin_snapshot().run(&mut Vec::new()).unwrap_err();
+    assert!(
+        refusal.source.kind() == ErrorKind::WouldBlock && refusal.to_string().contains("at `limit`"),
+        "{refusal}"
+    );
+
+    let intact = Reply::Done(encode(&Some(None::<u8>)).unwrap().into());
+    assert_eq!(replica.apply(&[entry_4(3, 0, 0, &Content::Body(body(3)))]).unwrap(), [intact]);
+    let copy = install::<Limit>(&snapshot(&mut replica), 3).unwrap();
+    assert_eq!(copy.shared.live().state.machine.downcast::<Limit>().unwrap().limit, Some(None));
+}
+
+/// Adds a number under a key that lives for 10 s. There is room for two keys.
+fn add_with_key(index: u64, seconds: u64, key: &str, number: i64) -> Entry {
+    let (limits, command) = (KeyLimits { lifetime_ms: 10_000, bytes_max: 400 }, encode(&number).unwrap());
+    let call = KeyedCall { key, limits, version: 1, fingerprint: 9, command: &command };
+    entry_4(index, seconds * 1_000, 77, &Content::Keyed(call))
+}
+
+fn keyed(reply: &KeyedReply) -> Reply {
+    Reply::Done(pack(reply).unwrap().into())
+}
+
+fn first_call(response: Option<(i64, u64)>) -> Reply {
+    let response = response.map(|response| encode(&response).unwrap().into());
+    keyed(&KeyedReply::First(FirstCall { version: 1, fingerprint: 9, response }))
+}
+
+#[test]
+fn a_key_is_kept_for_its_lifetime_and_new_ones_wait_for_room() {
+    let mut replica = opened::<Sum>();
+    let entries = [add_with_key(2, 1, "a", 5), add_with_key(3, 2, "b", 6), add_with_key(4, 3, "c", 7)];
+    let expected = [first_call(Some((5, 1))), first_call(Some((11, 2))), keyed(&KeyedReply::Full)];
+    assert_eq!(replica.apply(&entries).unwrap(), expected);
+    let bytes = snapshot(&mut replica);
+    check_text("machine-4-state", &format!("{}\n", hex(&bytes)));
+
+    let mut replica = install::<Sum>(&bytes, 4).unwrap();
+    let entries = [add_with_key(5, 11, "a", 5), add_with_key(6, 11, "c", 7), add_with_key(7, 12, "c", 7)];
+    let expected = [first_call(Some((5, 1))), keyed(&KeyedReply::Full), first_call(Some((18, 12)))];
+    assert_eq!(replica.apply(&entries).unwrap(), expected);
+    assert_eq!(replica.apply(&[add_with_key(8, 13, "a", 5)]).unwrap(), [first_call(Some((23, 13)))]);
+}
+
+#[test]
+fn a_skipped_command_keeps_its_key() {
+    let mut replica = opened::<Total>();
+    let replies = replica.apply(&[add_with_key(2, 1, "a", -1), add_with_key(3, 1, "a", -1)]).unwrap();
+    assert!(matches!(&replies[0], Reply::BadResponse(why) if why.contains("skipped")), "{replies:?}");
+    assert_eq!(replies[1], first_call(None));
+}
+
 /// A command sets the deadline, in milliseconds. The timer clears it, unless it is 7, and panics at 13.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Alarm {
@@ -270,7 +379,11 @@ fn a_timer_fires_at_the_first_entry_of_its_version_after_the_deadline() {
 fn a_deadline_that_stays_fires_once_and_a_call_that_panics_is_repeated() {
     let mut replica = opened::<Alarm>();
     replica.apply(&[set(2, 7), timer(3, 20, 1)]).unwrap();
-    replica.shared.change(|state| state.mark_recovered(0));
+    replica.shared.change(|state| {
+        state.mark_recovered(0);
+        // As 0.3.0 leaves it.
+        state.format = 3;
+    });
     let bytes = snapshot(&mut replica);
     check_text("machine-3-state", &format!("{}\n", hex(&bytes)));
 

@@ -17,19 +17,18 @@ use parking_lot::Mutex;
 use raft::machine::raw::Instance;
 
 use super::client::Client;
-use super::log::{Log, TIMER};
-use super::program::{Side, Test, encoded};
+use super::log::{LAST_NUMBERS, Log, is_operation};
+use super::program::{INTACT, Side, Test, encoded};
+use super::reached::reached;
 use super::reference::Reference;
 use super::server::{Answer, Request};
 use crate::app::{Workload, WorkloadSetup};
+use crate::check::reach::Reach;
 use crate::env::clock::SimClock;
 use crate::explain::trace::{Event, Source, hash};
 use crate::plan::Operation;
 use crate::random::Random;
-use crate::report::{Failure, Witness};
-
-/// The number of the first operation at the end of a run. It is higher than any number in a plan.
-const LAST_NUMBERS: u32 = 1_000_000;
+use crate::report::{Counts, Failure, Witness};
 
 /// One operation of a client.
 struct Recorded {
@@ -108,7 +107,17 @@ impl Worker {
         let (text, request) = if reads {
             ("read".to_owned(), Request::Read)
         } else {
-            let commands = self.test.commands(self.setup.context.seed, number, self.seen.each_ref());
+            let commands = match self.test.commands(self.setup.context.seed, number, self.seen.each_ref()) {
+                Ok(commands) => commands,
+                Err(why) => {
+                    self.setup
+                        .context
+                        .invariants
+                        .fail(Failure::new(INTACT, format!("a command would be refused: {why}")));
+                    // The run ends, so nobody must try again.
+                    return true;
+                }
+            };
             let show = |side| (self.test.program(side).show_command)(&commands[side as usize]);
             let (old, new) = (show(Side::Old), show(Side::New));
             let text = if old == new { new } else { format!("{old} on an old member, {new} on a new one") };
@@ -229,6 +238,19 @@ impl Workload for MachineWorkload {
         self.record.lock().counts
     }
 
+    fn reached(&self) -> Counts {
+        // The other kinds of runs are too few to say what cannot be reached.
+        let scenario = &self.setup.context.scenario;
+        if scenario.harsh || scenario.operator {
+            return Counts::new();
+        }
+        let mut counts = reached(&self.reference.test.new, &self.reference.log());
+        if self.reference.deadline().is_some() {
+            Reach::TimerLeft.count("", &mut counts);
+        }
+        counts
+    }
+
     fn write_history(&self, path: &Path) -> io::Result<()> {
         let mut text = String::new();
         for (number, Recorded { text: operation, began, end, .. }) in &self.record.lock().operations {
@@ -251,7 +273,7 @@ fn operation(number: u32) -> [Witness; 1] {
 fn calls(log: &Log) -> impl Iterator<Item = (u64, u32)> {
     log.iter()
         .filter_map(|(index, step)| Some((*index, step.call.as_ref()?.0)))
-        .filter(|(_, number)| *number != TIMER)
+        .filter(|(_, number)| is_operation(*number))
 }
 
 /// No command is in the log twice, and none that failed.
@@ -286,7 +308,8 @@ fn check_answers(test: &Test, record: &Record, log: &Log) -> Result<(), Failure>
         } else {
             log.get(index).and_then(|step| step.call.as_ref()).is_some_and(|(called, applied)| {
                 let response = program.versions.upgrade_response(applied.version, &applied.response);
-                *called == number && response.is_ok_and(|response| response == *answer)
+                *called == number
+                    && response.is_ok_and(|response| (program.is_same_response)(&response, answer))
             })
         };
         if !is_right {
