@@ -149,7 +149,16 @@ pub(crate) fn promised(index: u64) {
 impl Recorder {
     /// Returns the absolute path, if it is below the root.
     fn below(&self, dir: RawFd, path: &Path) -> Option<PathBuf> {
-        let path = if path.is_absolute() { path.to_owned() } else { self.open.get(&dir)?.0.join(path) };
+        let path = match path.strip_prefix("/proc/self/fd") {
+            // sled reaches its directory through a handle.
+            Ok(by_handle) => {
+                let mut parts = by_handle.iter();
+                let handle: RawFd = parts.next()?.to_str()?.parse().ok()?;
+                self.open.get(&handle)?.0.iter().chain(parts).collect()
+            }
+            Err(_) if path.is_absolute() => path.to_owned(),
+            Err(_) => self.open.get(&dir)?.0.join(path),
+        };
         path.starts_with(&self.root).then_some(path)
     }
 
