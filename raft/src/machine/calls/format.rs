@@ -7,15 +7,19 @@
 //! cluster must work with a majority, and they have no data to lose.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Calls;
-use super::survey::{SURVEY_PAUSE, survey};
+use super::survey::{SURVEY_PAUSE, Survey, survey};
 use crate::clock::{sleep, unix_ms};
 use crate::core::{NodeId, Reason, Term};
 use crate::machine::encoding::needs_format_4;
 use crate::machine::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
+
+/// How long a silent member holds up the first command of a new cluster, unless the others are slower.
+const FIRST_WAIT: Duration = Duration::from_millis(100);
 
 /// Why the leader writes an older format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +73,21 @@ pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason
     }
 }
 
+/// The first command of a new cluster waits for this survey. So there it ends soon, if a majority has answered.
+async fn survey_formats(calls: &Arc<Calls>) -> Survey {
+    let wait_max = calls.timeout / 4;
+    let is_new = calls.shared.version().is_none();
+    let mut wait = if is_new { FIRST_WAIT.min(wait_max) } else { wait_max };
+    loop {
+        let formats = survey(calls, wait, || Request::Format).await;
+        let has_majority = formats.values().flatten().count() > formats.len() / 2;
+        if has_majority || wait >= wait_max {
+            return formats;
+        }
+        wait = wait_max.min(2 * wait);
+    }
+}
+
 /// On the leader: asks the members once, unless it may write format 4 already.
 pub(in crate::machine) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
     if permission(calls) == Some(Ok(())) {
@@ -76,7 +95,7 @@ pub(in crate::machine) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> 
     }
     let term = calls.term();
     let is_committed = calls.raft.membership().borrow().committed;
-    let formats = survey(calls, calls.timeout / 4, || Request::Format).await;
+    let formats = survey_formats(calls).await;
     let old = formats.iter().find(|(_, format)| format.is_some_and(|format| format < FORMAT_4.into()));
     let silent = formats.iter().find(|(_, format)| format.is_none());
     let result = match (old, silent) {
