@@ -98,6 +98,13 @@ fn a_diverged_node_stops_and_rebuilds_its_state() {
     // A follower: after a leader has stopped, the next entry has another term than the forged one.
     let leader = cluster.json(&["status"])["leader"].as_u64().unwrap();
     let wrong = if leader == 2 { 3 } else { 2 };
+    // An entry that the leader does not know it to have could be of another history. It would halt then, and not rebuild.
+    let is_acknowledged = || {
+        let status = cluster.json(&["status"]);
+        let leader = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == leader).unwrap();
+        leader["peers"].as_array().unwrap().iter().all(|peer| peer["matched"] == leader["commit"])
+    };
+    run(eventually("all have acknowledged the log", || async { is_acknowledged() }));
     cluster.stop(wrong);
     // If its store already had all entries, the wrong one comes after them. The others must have one there, too.
     run(cluster.client(2).put("later", VALUE)).unwrap();
