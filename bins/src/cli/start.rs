@@ -64,6 +64,8 @@ impl StartArgs {
 }
 
 fn request<T>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Request<T>, String> {
+    // A variable that is filled from a file ends with a line break.
+    let text = text.trim();
     match text.split_once(':') {
         Some((name, value)) if !name.is_empty() && !value.is_empty() => {
             Ok(Some(ForMember { name: name.to_owned(), value: parse(value)? }))
@@ -82,11 +84,14 @@ fn recover(text: &str) -> Result<Request<u128>, String> {
 }
 
 fn cluster(text: &str) -> Result<u128, String> {
-    let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
-    id.ok_or_else(|| format!("{text:?} is not the id of a cluster, which has 32 hexadecimal digits"))
+    match u128::from_str_radix(text, 16) {
+        Ok(id) if text.len() == 32 => Ok(id),
+        _ => Err(format!("{text:?} is not the id of a cluster, which has 32 hexadecimal digits")),
+    }
 }
 
 fn wanted(text: &str) -> Result<Wanted, String> {
+    let text = text.trim();
     (!text.is_empty()).then(|| cluster(text)).transpose()
 }
 

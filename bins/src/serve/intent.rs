@@ -36,7 +36,14 @@ pub(super) fn of(args: &ServeArgs, config: &NodeConfig) -> Result<Intent, Failur
         Some(request) if Some(&request.name) == config.name.as_ref() => {
             Some(RecoveryRequest::Of(request.value))
         }
-        _ => None,
+        Some(request) => {
+            if args.etcd.listed().is_ok_and(|list| !list.contains_key(&request.name)) {
+                let name = request.name.escape_debug();
+                tracing::warn!("--recover names {name}, which is not a listed member; correct or remove it");
+            }
+            None
+        }
+        None => None,
     };
     let members = match config.name {
         _ if config.self_healing => Members::SelfHealing(self_healing(args, config, recover.is_some())?),
