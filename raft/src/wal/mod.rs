@@ -476,6 +476,11 @@ impl Wal {
         self.live.set(self.segments.iter(), self.tail.synced());
     }
 
+    /// Checks that the newest segment is still there. Each [`sync`](Self::sync) does that too.
+    pub(crate) fn expect_name(&mut self) -> Result<(), WalError> {
+        self.tail.expect_name(&*self.folder.disk)
+    }
+
     /// Makes all appended records durable, with one fsync. The first call in a segment also syncs the directory.
     ///
     /// # Errors

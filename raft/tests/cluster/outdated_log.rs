@@ -1,9 +1,11 @@
-//! Members whose `logs/` is older than their other files.
+//! Members whose `logs/` is older than their other files, or is gone.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use raft::clock::RealClock;
 use raft::core::{LogId, NodeId};
 use raft::disk::{RealDisk, SharedDisk};
 use raft::lifecycle::Outline;
@@ -165,4 +167,15 @@ async fn a_member_starts_if_its_last_write_is_applied_and_reads_as_zeros() {
 
     cluster.start(&[1, 2, 3]).await;
     cluster.reads(FIRST, 1).await;
+}
+
+#[tokio::test]
+async fn an_idle_member_stops_when_its_log_is_deleted() {
+    let mut cluster = Cluster::new(1);
+    cluster.start(&[1]).await;
+    cluster.propose("first").await;
+    let dir = cluster.dir.path().join(FIRST.to_string());
+    std::fs::rename(dir.join("logs"), dir.join("moved")).unwrap();
+    let stopped = raft::clock::timeout(&RealClock, Duration::from_secs(10), cluster.stopped(FIRST)).await;
+    assert!(stopped.expect("it still runs").contains("it has been deleted or moved"));
 }

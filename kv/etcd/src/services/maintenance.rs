@@ -71,7 +71,10 @@ impl Maintenance {
 pub(crate) async fn alarmed(api: &Api) -> Result<Vec<u64>, Status> {
     let mut members = api.monitor().alarms().await.map_err(|error| status(&error))?;
     let leader = api.monitor().leader_status().await.map_err(|error| status(&error))?;
-    members.extend(full_members(api.monitor().member_state().cluster, &leader));
+    let cluster = api.monitor().member_state().cluster;
+    members.extend(full_members(cluster, &leader));
+    let silent = kv::internal::full_silent_members(api, &leader).await;
+    members.extend(silent.into_iter().map(|id| member_id(cluster, id.0)));
     Ok(members.into_iter().collect())
 }
 
@@ -82,7 +85,7 @@ pub(crate) fn known_alarms(api: &Api, own: &NodeReport) -> BTreeSet<u64> {
     members
 }
 
-/// The members whose disks are nearly full, as the member that wrote the report knows them. A leader knows all.
+/// The members whose disks are nearly full, as the member that wrote the report knows them. A leader knows all that answer it.
 fn full_members(cluster: u128, report: &NodeReport) -> impl Iterator<Item = u64> {
     let own = (report.id, report.space);
     let members = std::iter::once(own).chain(report.peers.iter().map(|peer| (peer.id, peer.space)));

@@ -26,6 +26,9 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(300);
 /// The time that a learner with the whole log gets to measure its disk.
 const MEASURE_PAUSE: Duration = Duration::from_millis(300);
 
+/// How long a health check waits for a member that the leader does not hear. It is usually down, and a check often has only a second.
+const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// How often a stream looks whether its member has started.
 const START_PAUSE: Duration = Duration::from_millis(300);
 
@@ -47,6 +50,20 @@ pub fn healing_obstacle(api: &Api) -> Option<&'static str> {
 /// checks no rights.
 pub async fn health_reports(api: &Api) -> Reports {
     api.service.health_reports().await
+}
+
+/// The members that are short of disk space, but do not answer the `leader`. A member with a full disk may be unable to store a new
+/// term, and cannot report to that term's leader then. So this asks them directly.
+pub async fn full_silent_members(api: &Api, leader: &NodeReport) -> Vec<NodeId> {
+    let service = &api.service;
+    let if_full = |id: NodeId| async move {
+        let asking = service.survey_one(id, OBSTACLES);
+        let answer = clock::timeout(&*service.local.clock, SILENT_MEMBER_TIMEOUT, asking).await.ok()?.ok()?;
+        Answer::decode(&answer).health().has(Obstacle::ShortOfSpace).then_some(id)
+    };
+    let silent =
+        leader.peers.iter().filter(|peer| !peer.answers && !raft::mutant!("silent-full-member-no-alarm"));
+    join_all(silent.map(|peer| if_full(NodeId(peer.id)))).await.into_iter().flatten().collect()
 }
 
 /// Why a learner that has the log should not be promoted yet: it does not know its disk space, or has too little.

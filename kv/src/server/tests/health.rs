@@ -10,7 +10,7 @@ use crate::client::NewMember;
 use crate::dry_run::Danger;
 use crate::internal::cluster_health::{ClusterHealth, blank_reports};
 use crate::internal::health::Obstacle;
-use crate::internal::{change_check, healing_obstacle, health_reports, own_health};
+use crate::internal::{change_check, full_silent_members, healing_obstacle, health_reports, own_health};
 use crate::wire::{NodeReport, PeerReport};
 
 const THIRD: NodeId = NodeId(3);
@@ -56,7 +56,10 @@ async fn until_cluster_says(node: &Node, expected: &str) {
 
 /// Starts three members, of which the third has a full disk and does not lead.
 async fn start_with_full_follower(dir: &Path) -> Vec<Node> {
-    let nodes = start(dir, |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await;
+    until_third_is_full_follower(start(dir, |setup, _| setup.raft.space.low_bytes = u64::MAX / 2).await).await
+}
+
+async fn until_third_is_full_follower(nodes: Vec<Node>) -> Vec<Node> {
     // It is not healthy before its first measurement either, but for another reason.
     while !own_health(&api(&nodes[2])).has(Obstacle::ShortOfSpace) {
         assert!(own_health(&api(&nodes[2])).why_unhealthy().is_some());
@@ -100,6 +103,34 @@ fn a_voter_with_a_stalled_disk_is_no_spare_until_it_continues() {
         disk.stall(false);
         until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
         write.abort();
+    });
+}
+
+#[test]
+fn a_full_member_is_found_although_it_cannot_answer_a_new_leader() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::default();
+        let nodes = start(dir.path(), |setup, environment| {
+            setup.raft.space.low_bytes = u64::MAX / 2;
+            environment.disk = Arc::new(disk.clone());
+        });
+        let nodes = until_third_is_full_follower(nodes.await).await;
+        disk.stall(true);
+        let api = api(&nodes[0]);
+        api.cluster().transfer_leader(None).await.unwrap();
+        let leader = api.monitor().leader_status().await.unwrap();
+        let third = leader.peers.iter().find(|peer| peer.id == THIRD.0).unwrap();
+        assert_eq!((third.space, third.answers), (Space::Ample, false));
+
+        // A busy machine may delay some answers.
+        let mut found = Vec::new();
+        for _ in 0..50 {
+            found.extend(full_silent_members(&api, &leader).await);
+        }
+        disk.stall(false);
+        found.dedup();
+        assert_eq!(found, [THIRD]);
     });
 }
 

@@ -116,6 +116,22 @@ impl LogWriter {
         }
     }
 
+    /// Returns a job that fails the node if its log was deleted. An idle member would notice that only at its next write, and count
+    /// as a spare until then. The job may run on any worker.
+    pub(crate) fn deletion_check(&self) -> impl FnOnce() + Send + use<> {
+        let inner = Arc::clone(&self.inner);
+        move || {
+            // A log that is busy checks itself.
+            let Ok(mut shared) = inner.shared.try_lock() else { return };
+            if !shared.has_ended
+                && !crate::mutant!("deleted-log-is-spare")
+                && let Err(error) = shared.wal.expect_name()
+            {
+                inner.fail(&mut shared, &error);
+            }
+        }
+    }
+
     /// Closes the log, and sends an error to `failed`. Work that has not begun is dropped, as in a crash. The next
     /// start leaves old segments to the background check only if the log `is_scrubbed`.
     pub(crate) fn close(&self, is_scrubbed: bool, failed: mpsc::UnboundedSender<String>) {
@@ -175,11 +191,13 @@ impl Inner {
                     let _ = self.completions.send(Completion::Compacted { stats });
                 }
             }
-            Err(error) => {
-                shared.has_ended = true;
-                let _ = self.completions.send(Completion::Failed(format!("the log: {error}")));
-            }
+            Err(error) => self.fail(&mut shared, &error),
         }
+    }
+
+    fn fail(&self, shared: &mut Shared, error: &WalError) {
+        shared.has_ended = true;
+        let _ = self.completions.send(Completion::Failed(format!("the log: {error}")));
     }
 }
 

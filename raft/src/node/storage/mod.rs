@@ -222,7 +222,7 @@ impl<S: StateMachine> Storage<S> {
 
     /// Counts a tick. `is_quiet`: no write is in progress.
     pub(crate) fn tick(&mut self, is_quiet: bool) {
-        if self.space.tick() {
+        if self.space.tick(self.log.deletion_check()) {
             self.measured_through = self.applied.index;
         }
         self.refusal_ticks_left = self.refusal_ticks_left.saturating_sub(1);

@@ -379,8 +379,8 @@ impl SpaceWatch {
         true
     }
 
-    /// Counts a tick, and starts a measurement if it is time. Returns whether it has.
-    pub(crate) fn tick(&mut self) -> bool {
+    /// Counts a tick, and starts a measurement if it is time. Returns whether it has. Its worker then runs `check_files` too.
+    pub(crate) fn tick(&mut self, check_files: impl FnOnce() + Send + 'static) -> bool {
         self.low_ticks = if self.is_low() { self.low_ticks.saturating_add(1) } else { 0 };
         self.ticks_left = self.ticks_left.saturating_sub(1);
         if self.ticks_left > 0 || self.measuring || self.options.low_bytes == 0 {
@@ -392,6 +392,7 @@ impl SpaceWatch {
         let (disk, dir, options) = (Arc::clone(&self.disk), self.dir.clone(), self.options);
         let completions = self.completions.clone();
         self.worker.submit(Box::new(move || {
+            check_files();
             let free_bytes = look(disk.as_ref(), &dir, &options).inspect_err(
                 |error| tracing::warn!(dir = %dir.display(), %error, "cannot measure the free space"),
             );
@@ -511,7 +512,7 @@ mod tests {
         let mut watch = SpaceWatch::having(Some(MIB), 0);
         for _ in 0..PAUSED_CHECKS * watch.options.check_ticks {
             assert_eq!(watch.window(), Window::Paused);
-            watch.tick();
+            watch.tick(|| {});
         }
         assert_eq!(watch.window(), Window::Bytes(16 * MIB));
     }
@@ -664,15 +665,15 @@ mod tests {
         let mut watch =
             SpaceWatch::new(Arc::clone(&jobs) as _, Arc::new(RealDisk), "d".into(), options, completions);
         assert!(watch.fits(u64::MAX), "nothing is known yet");
-        watch.tick();
-        watch.tick();
+        watch.tick(|| {});
+        watch.tick(|| {});
         assert_eq!(jobs.count(), 1, "one at a time");
         assert_eq!(watch.measured(Some(15), 0), Some(Space::Low));
         assert!(watch.fits(5) && !watch.fits(6));
         assert_eq!(watch.measured(None, 0), None);
         assert_eq!(watch.unreserved_bytes(), Some(15));
-        watch.tick();
-        watch.tick();
+        watch.tick(|| {});
+        watch.tick(|| {});
         assert_eq!(jobs.count(), 2, "the next one after the interval");
     }
 
