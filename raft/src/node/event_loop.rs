@@ -109,6 +109,7 @@ impl<S: StateMachine> EventLoop<S> {
         watched: Watched,
     ) -> Self {
         let timeout_ticks = options.core.election_timeout_ticks;
+        peers.set_leadership(false, &raft);
         Self {
             conflicts,
             learner_space: LearnerSpace::new(options.core.id),

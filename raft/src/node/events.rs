@@ -35,7 +35,7 @@ impl<S: StateMachine> EventLoop<S> {
                     None => tracing::info!(%id, %term, reason, "there is no leader"),
                 }
                 self.pending.transfers.leader_changed(*leader);
-                self.peers.set_has_leader(leader.is_some());
+                self.peers.set_leadership(leader.is_some(), &self.raft);
                 self.peers.follow(&self.raft, false);
                 self.leadership.send_modify(|now| {
                     now.leader = *leader;

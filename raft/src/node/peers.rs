@@ -93,8 +93,9 @@ impl Peers {
         }
     }
 
-    pub(crate) fn set_has_leader(&self, has_leader: bool) {
-        self.transport.set_has_leader(has_leader);
+    /// See [`Transport::set_leadership`].
+    pub(crate) fn set_leadership(&self, has_leader: bool, raft: &Raft) {
+        self.transport.set_leadership(has_leader, raft.last_log_id());
     }
 
     /// Whether some nodes are reached that may soon not be needed.
@@ -112,6 +113,11 @@ impl<R: Send + 'static> RaftHandle<R> {
     #[must_use]
     pub fn peer_states(&self) -> Vec<PeerState> {
         self.context.caller.peer_states()
+    }
+
+    /// Tells this start of the node from that of a copy.
+    pub(crate) fn nonce(&self) -> u64 {
+        self.context.caller.nonce()
     }
 
     /// Looks for members that have moved, until the node stops. Run it as a task.

@@ -27,6 +27,16 @@ pub enum RecoveryError {
         /// The directory.
         path: PathBuf,
     },
+    /// A removed member was interrupted while it quarantined its files. Its next start would quarantine the recovered ones.
+    #[error(
+        "{} has a folder {}, into which a removed member has begun to move its files; move them back and remove that folder, or move it \
+         elsewhere if it has a file `identity`",
+        .path.display(), crate::datadir::QUARANTINE_BEGUN
+    )]
+    PartlyQuarantined {
+        /// The directory.
+        path: PathBuf,
+    },
     /// Another process uses the directory.
     #[error("{} is in use by a node or by another recovery; stop it first", .path.display())]
     InUse {

@@ -60,6 +60,7 @@ pub(super) fn read_all<D: Recoverable>(
     let mut survivors: Vec<Survivor<D>> = Vec::new();
     for dir in dirs {
         // Before the lock, which would leave a file in a directory that was named by mistake.
+        expect_no_partial_quarantine(dir)?;
         let (Identity { member, .. }, record) = identity_of(dir)?;
         for earlier in &survivors {
             let paths = (earlier.dir.path().to_owned(), dir.path().to_owned());
@@ -85,6 +86,15 @@ pub(super) fn read_all<D: Recoverable>(
         mend(&mut survivors, progress)?;
     }
     Ok(survivors)
+}
+
+fn expect_no_partial_quarantine(dir: &impl Recoverable) -> Result<(), RecoveryError> {
+    // If the directory cannot be read, the next step says so.
+    let is_begun = dir.disk().exists(&dir.path().join(datadir::QUARANTINE_BEGUN)).unwrap_or(false);
+    if is_begun && !crate::mutant!("recovers-partial-quarantine") {
+        return Err(RecoveryError::PartlyQuarantined { path: dir.path().to_owned() });
+    }
+    Ok(())
 }
 
 fn mend<D: Recoverable>(survivors: &mut [Survivor<D>], progress: Progress<'_>) -> Result<(), RecoveryError> {

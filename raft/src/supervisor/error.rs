@@ -37,10 +37,10 @@ pub enum HealingError {
     /// The node does not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Another process runs as this member, and has no leader.
+    /// Another process runs as this member. It has no leader, or the two have started together.
     #[error(
         "the same member already runs at {}, from another copy of this data directory. Only one may run: keep the copy that has \
-         worked in the cluster last, and stop the other one for good",
+         worked in the cluster last, and stop the other one for good. A new member needs an empty directory",
         .address.escape_debug()
     )]
     Twin {
@@ -292,6 +292,9 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
         }
         Objection::Called => {
             "remove the flag, or correct the list. If the majority is really lost, `raftkv recover` ignores calls".to_owned()
+        }
+        Objection::SurvivorAhead { .. } => {
+            "remove the flag here. If that member cannot recover, stop it, and give both directories to `raftkv recover`".to_owned()
         }
         Objection::Recovered { .. } if is_shared => "remove the flag".to_owned(),
         Objection::Recovered { .. } | Objection::MoreUpToDate { .. } => format!(

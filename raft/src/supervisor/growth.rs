@@ -43,6 +43,8 @@ struct Target {
     voters: usize,
     /// Whether rule 2 applies.
     pauses_writes: bool,
+    /// A member that starts as the only voter also takes no writes until it has searched for `twins`.
+    awaits_twin_search: bool,
 }
 
 impl VoterTarget {
@@ -57,14 +59,21 @@ impl VoterTarget {
     /// Whether the member must not take writes as the leader of this configuration.
     #[must_use]
     pub fn holds_writes(&self, configuration: &Configuration) -> bool {
-        let Target { voters, pauses_writes } = *lock(&self.0);
-        pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
+        let Target { voters, pauses_writes, awaits_twin_search } = *lock(&self.0);
+        let awaits_voter = pauses_writes && voters > 1 && !mutant!("restorer-writes-alone");
+        configuration.voters.len() == 1 && (awaits_voter || awaits_twin_search)
+    }
+
+    pub(super) fn set_awaits_twin_search(&self, awaits: bool) {
+        lock(&self.0).awaits_twin_search = awaits;
     }
 
     /// Sets the target for a member that is about to start. An empty list stands for one that is not known yet.
     fn reset(&self, list: &List, pauses_writes: bool) {
         let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
-        *lock(&self.0) = Target { voters: listed.min(REDUNDANT_VOTERS), pauses_writes };
+        let mut target = lock(&self.0);
+        target.voters = listed.min(REDUNDANT_VOTERS);
+        target.pauses_writes = pauses_writes;
     }
 
     /// The member waits for no more voters.

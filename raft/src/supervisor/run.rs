@@ -39,13 +39,19 @@ pub async fn run<P: Program>(
     }
     program.prepared(&options);
     loop {
+        supervisor.voter_target.set_awaits_twin_search(true);
         let node = tokio::select! {
             biased;
             () = &mut stop => return Ok(stopped_early()),
             started = Box::pin(start(&supervisor, &options, program)) => started?,
         };
-        program.started(&node);
         let raft = P::raft(&node).clone();
+        if let Err(twin) = Box::pin(supervisor.refuse_writes_beside_twin(&raft)).await {
+            drop(raft);
+            program.shut_down(node, StopCause::Departure).await;
+            return Err(twin.into());
+        }
+        program.started(&node);
         let ending = tokio::select! {
             biased;
             ending = supervisor.watch(&raft, Some(P::leader(&node)), program.serve(&node)) => ending,

@@ -14,11 +14,10 @@ use crate::disk::DirLock;
 use crate::identity::Identity;
 use crate::node::start::{LOCK_PAUSE, LOCK_TIMEOUT};
 use crate::node::{RaftHandle, StartError};
-use crate::transport::PeerState;
 use crate::transport::handshake::Location;
-use crate::{address, clock, mutant};
+use crate::{address, clock, mutant, outdated_log};
 
-/// The time between two searches, while the member runs without a leader.
+/// The time between two searches, while the member runs.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long such a search waits for an answer. Unlike that of a start, it delays nothing.
@@ -67,24 +66,48 @@ impl Supervisor {
         }
     }
 
-    /// Twins that start together, or cut off from each other, both pass the check of a start. The leader then sends to only one of them.
-    /// Returns when this member is the other one.
+    /// Twins that start together pass the first search, because none listens yet. If they are the only voter, as after a recovery, each
+    /// would lead. So such a member searches again once it listens, and takes no writes before that. Of any two, the later one finds the other.
     ///
-    /// Two searches in a row must find the twin, while this member has no leader at any time. So it cannot mistake its own answer for
-    /// that of a twin, and the two do not both halt if the leader switches between them.
+    /// It only ends, and leaves no marker, because the other may be ending too.
+    pub(super) async fn refuse_writes_beside_twin<R: Send + 'static>(
+        &self,
+        raft: &RaftHandle<R>,
+    ) -> Result<(), HealingError> {
+        if is_only_voter(raft)
+            && !mutant!("copies-start-together")
+            && let Some((twins, _)) = self.search_while_running(raft, RESTART_TIMEOUT).await
+            && let Some(Twin { address, .. }) = twins.into_iter().next()
+        {
+            return Err(HealingError::Twin { path: self.dir.location().to_owned(), address });
+        }
+        self.voter_target.set_awaits_twin_search(false);
+        Ok(())
+    }
+
+    /// Twins that start cut off from each other pass the searches of a start, and so do those that start together in a larger cluster.
+    /// Returns when this member must halt, because its twin has a leader:
+    ///
+    /// - The leader sends to only one of them, so the other has no leader. It must have none during two searches in a row. Otherwise
+    ///   both could halt while the leader switches between them.
+    /// - The only voter is its own leader, so it always searches. Two of them may both halt.
     pub(super) async fn until_displaced<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Conflict {
+        let search = || async {
+            let (twins, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
+            twin_in_the_cluster(&twins, cluster)
+        };
         let mut leadership = raft.leadership();
         loop {
             clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
             let search_twice = async {
-                let peers = raft.peer_states();
-                self.search_while_running(&peers).await?;
+                search().await?;
                 clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
-                self.search_while_running(&peers).await
+                search().await
             };
+            let always_searches = is_only_voter(raft) && !mutant!("leading-copy-stays");
             let found = tokio::select! {
                 biased;
-                _ = leadership.wait_for(|now| now.leader.is_some()) => None,
+                _ = leadership.wait_for(|now| now.leader.is_some()), if !always_searches => None,
                 found = search_twice => found,
             };
             if let Some(conflict) = found
@@ -95,11 +118,21 @@ impl Supervisor {
         }
     }
 
-    async fn search_while_running(&self, peers: &[PeerState]) -> Option<Conflict> {
-        let (identity, cluster) = self.member_identity().await?;
+    /// The twins of a member that listens, and its cluster. `None` if there is nobody to ask.
+    async fn search_while_running<R: Send + 'static>(
+        &self,
+        raft: &RaftHandle<R>,
+        timeout: Duration,
+    ) -> Option<(Vec<Twin>, u128)> {
         let mut known = self.listed_addresses().await;
-        known.extend(peers.iter().map(|peer| peer.address.clone()));
-        twin_in_the_cluster(&self.find_twins(&identity, &known, SEARCH_TIMEOUT).await, cluster)
+        known.extend(raft.peer_states().into_iter().map(|peer| peer.address));
+        if known.is_empty() {
+            return None;
+        }
+        let (identity, cluster) = self.member_identity().await?;
+        let mut twins = self.find_twins(&identity, &known, timeout).await;
+        twins.retain(|twin| twin.nonce != raft.nonce());
+        Some((twins, cluster))
     }
 
     async fn find_twins(&self, own: &Identity, known: &BTreeSet<String>, timeout: Duration) -> Vec<Twin> {
@@ -114,7 +147,7 @@ impl Supervisor {
             answers.extend(self.locate(own, &routes, timeout).await);
         }
         let twins = answers.into_iter().filter_map(|(address, location)| match location {
-            Location::Here { has_leader } => Some(Twin { address, has_leader }),
+            Location::Here { has_leader, nonce } => Some(Twin { address, has_leader, nonce }),
             Location::Elsewhere { .. } | Location::Unknown => None,
         });
         twins.collect()
@@ -145,4 +178,8 @@ impl Supervisor {
     async fn listed_addresses(&self) -> BTreeSet<String> {
         self.list().await.unwrap_or_default().into_values().filter(|address| !address.is_empty()).collect()
     }
+}
+
+fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {
+    outdated_log::is_only_voter(&raft.membership().borrow().configuration, raft.id())
 }

@@ -52,6 +52,7 @@ async fn serve(shared: Arc<Shared>, connection: NewConnection) {
             if let super::handshake::AcceptedNodes::Formed(members) = &mut accepted {
                 members.outline = shared.history.outline();
                 members.route = shared.route(peer);
+                members.nonce = shared.nonce;
             }
             accepted
         })

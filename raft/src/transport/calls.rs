@@ -137,6 +137,11 @@ impl Caller {
         &self.shared
     }
 
+    /// What this node says about itself in a [`Location`](super::handshake::Location).
+    pub(crate) fn nonce(&self) -> u64 {
+        self.shared.nonce
+    }
+
     /// Only the first call counts.
     pub(crate) fn answer_with(&self, answerer: Answerer) {
         let _ = self.shared.answerer.set(answerer);

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::handshake::{AcceptedNodes, Hello, Members, Refusal, UNKNOWN_PEERS_MAX, check_member};
 use super::outbox::Outbox;
 use super::support::Task;
-use crate::core::NodeId;
+use crate::core::{LogId, NodeId};
 
 /// Shared by accepting, sending and the node. No call blocks.
 #[derive(Default)]
@@ -29,6 +29,7 @@ struct Entries {
     /// How many streams unknown peers have opened so far.
     streams_opened: u64,
     has_leader: bool,
+    last: Option<LogId>,
 }
 
 /// A node that this node's configuration does not contain.
@@ -92,14 +93,19 @@ impl Directory {
             addresses: entries.addresses.clone(),
             removed: entries.removed.clone(),
             has_leader: entries.has_leader,
+            last: entries.last,
+            nonce: 0,
             outline: crate::history::Outline::empty(),
             route: String::new(),
             accepts_unknown: entries.unknown.len() < UNKNOWN_PEERS_MAX || entries.unknown.contains_key(&peer),
         })
     }
 
-    pub(super) fn set_has_leader(&self, has_leader: bool) {
-        self.lock().has_leader = has_leader;
+    pub(super) fn set_leadership(&self, has_leader: bool, last: LogId) {
+        let mut entries = self.lock();
+        entries.has_leader = has_leader;
+        // With a leader, the log grows.
+        entries.last = (!has_leader).then_some(last);
     }
 
     /// The known incarnation of `peer`; 0 if it is unknown.

@@ -245,6 +245,8 @@ pub(crate) struct Shared {
     worker: Arc<dyn Worker>,
     handshakes: IncomingHandshakes,
     record: ClusterRecord,
+    /// Tells this start of the node from that of a copy.
+    nonce: u64,
     /// The address at which peers reach this node.
     address: String,
     options: PeerOptions,
@@ -394,6 +396,7 @@ impl Transport {
             appends: AtomicU64::new(0),
             receiving: receive::Slot::default(),
             observer,
+            nonce: SplitMix64::derived(seed, clock.now().0).next_u64(),
             clock,
             net,
             record,
@@ -426,9 +429,9 @@ impl Transport {
         Caller::new(Arc::clone(&self.shared))
     }
 
-    /// Sets what this node tells those who [look](crate::formation::Inquirer::look).
-    pub(crate) fn set_has_leader(&self, has_leader: bool) {
-        self.shared.directory.set_has_leader(has_leader);
+    /// Sets what this node tells those who [look](crate::formation::Inquirer::look). Its log ends with `last`.
+    pub(crate) fn set_leadership(&self, has_leader: bool, last: LogId) {
+        self.shared.directory.set_leadership(has_leader, last);
     }
 
     /// Tells the transfers of snapshots that this node adds entries to its log, so that they yield.

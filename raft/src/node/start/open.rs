@@ -10,7 +10,7 @@ use super::regain::Remains;
 use super::{formats, origin, outdated, replay};
 use crate::clock::Monotonic;
 use crate::core::{
-    Boot, Configuration, Entry, HardState, Index, LogId, NodeId, OlderLog, Raft, SplitMix64, Terms,
+    Boot, Configuration, Entry, HardState, Index, LogId, Member, NodeId, OlderLog, Raft, SplitMix64, Terms,
 };
 use crate::datadir;
 use crate::datadir::HaltMarker;
@@ -92,7 +92,7 @@ pub(super) fn open_identity(
             identity::store(disk.as_ref(), dir, &next)?;
         }
     }
-    let identity = identity::open(disk.as_ref(), dir, options.core.id, seed)?;
+    let mut identity = identity::open(disk.as_ref(), dir, options.core.id, seed)?;
     if let Some(hold) = HaltMarker::load(disk.as_ref(), dir, identity.incarnation).map_err(at)? {
         return Err(at(std::io::Error::other(hold.explain(dir))));
     }
@@ -100,8 +100,24 @@ pub(super) fn open_identity(
         origin::clear(disk.as_ref(), dir)?;
         return Ok(Claimed { lock, identity, is_new, origin: None });
     }
+    if complete_own_address(&mut identity, options) {
+        identity::store(disk.as_ref(), dir, &identity)?;
+    }
     let origin = if identity.cluster.is_none() { origin::find(disk, dir, options.join)? } else { None };
     Ok(Claimed { lock, identity, is_new, origin })
+}
+
+/// A new member may be recovered when it has only a snapshot from before it was added. Its files then have neither its address nor
+/// its name, and nobody could join it. So its first start takes them from the options. Returns whether the identity has changed.
+fn complete_own_address(identity: &mut Identity, options: &NodeOptions) -> bool {
+    let Some(record) = &mut identity.cluster else { return false };
+    let Some(recorded) = record.members.get_mut(&identity.member) else { return false };
+    let Some(own) = options.members.get(&identity.member) else { return false };
+    if !recorded.address.is_empty() || own.address.is_empty() || crate::mutant!("recovered-joiner-nameless") {
+        return false;
+    }
+    *recorded = Member { incarnation: recorded.incarnation, ..own.clone() };
+    true
 }
 
 /// Whether a founder gives up the incarnation in `found`, an identity that is in no cluster yet.

@@ -56,6 +56,9 @@ impl LifeCycle {
         if let Some(objection) = self.living_leader(own, &members, view) {
             return self.refuse_or_linger(objection);
         }
+        if let Some(objection) = self.better_survivor(own, &members) {
+            return self.refuse_or_linger(objection);
+        }
         if let Some(objection) = self.unidentified_node() {
             return self.refuse_or_linger(objection);
         }
@@ -106,6 +109,14 @@ impl LifeCycle {
         let led = members.iter().copied().chain(ancestors(own, view)).find(|peer| peer.has_leader)?;
         let counts = self.is_quiet() && !mutant!("recover-counts-ids");
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
+    }
+
+    /// Two of five members are left, and the operator recovers the one that was down before the others were lost. The other one runs, and
+    /// has the writes since then. The verdict waits for the last round, because a majority is the better reason.
+    fn better_survivor(&self, own: &RecoveryClaim, members: &[&ProbedPeer]) -> Option<Objection> {
+        let best = members.iter().max_by_key(|peer| peer.last)?;
+        let counts = best.last > Some(own.last) && self.is_quiet() && !mutant!("stale-survivor-recovers");
+        counts.then(|| Objection::SurvivorAhead { member: best.id, address: best.address.clone() })
     }
 
     /// With a wrong certificate, or none, this member hears nothing from a majority that works. So a rejected handshake is not silence.

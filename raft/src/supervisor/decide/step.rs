@@ -142,6 +142,13 @@ pub enum Objection {
     },
     /// A member has tried to reach this one, but none answers at the known addresses.
     Called,
+    /// Another member runs, and its log is more up to date.
+    SurvivorAhead {
+        /// That member.
+        member: NodeId,
+        /// Its address.
+        address: String,
+    },
 }
 
 impl fmt::Display for Objection {
@@ -171,6 +178,11 @@ impl fmt::Display for Objection {
             Self::Recovered { member, address } => {
                 write!(f, "member {} at {address} has recovered this cluster already", member.0)
             }
+            Self::SurvivorAhead { member, address } => write!(
+                f,
+                "member {} at {address} runs and has a more up-to-date log, whose last writes would be lost; recover that member instead",
+                member.0
+            ),
             Self::MoreUpToDate { member, address } => {
                 write!(
                     f,

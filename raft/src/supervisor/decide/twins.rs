@@ -11,10 +11,12 @@ use crate::mutant;
 pub(crate) struct Twin {
     pub(crate) address: String,
     pub(crate) has_leader: bool,
+    /// Drawn at its start. A member that listens gets an answer from itself too, and knows it by this.
+    pub(crate) nonce: u64,
 }
 
-/// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, or that runs without a leader, halts for
-/// good. If it only ended, it would be started again and again, and take the twin's place at the twin's next restart.
+/// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, that runs without a leader, or that is
+/// the only voter halts for good. If it only ended, it would be started again and again, and take the twin's place at the twin's next restart.
 pub(crate) fn twin_in_the_cluster(twins: &[Twin], cluster: u128) -> Option<Conflict> {
     let twin = twins.iter().find(|twin| twin.has_leader || mutant!("twin-believed"))?;
     Some(Conflict { cause: Cause::Copied, cluster, addresses: vec![twin.address.clone()] })
@@ -45,7 +47,7 @@ mod tests {
 
     #[test]
     fn only_a_twin_with_a_leader_halts_a_member() {
-        let twin = |address: &str, has_leader| Twin { address: address.to_owned(), has_leader };
+        let twin = |address: &str, has_leader| Twin { address: address.to_owned(), has_leader, nonce: 0 };
         assert_eq!(twin_in_the_cluster(&[twin("a", false)], 7), None);
         let conflict = twin_in_the_cluster(&[twin("a", false), twin("b", true)], 7).unwrap();
         assert_eq!(conflict.addresses, ["b"]);

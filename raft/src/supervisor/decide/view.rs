@@ -255,7 +255,7 @@ pub struct ProbedPeer {
     pub(crate) may_have_backup: bool,
     /// Whether it is about to recover its cluster, or to begin one alone from a backup.
     pub is_recovering: bool,
-    /// The last entry that it would keep, once it knows that.
+    /// The last entry that a recovery from it would keep. A claimant says that once it knows it, and a running member while it has no leader.
     pub last: Option<LogId>,
 }
 

@@ -123,7 +123,8 @@ pub(crate) enum Answer {
     Probed(Probe),
     /// This node, and the member with the sender's address.
     Found { by: NodeId, member: Option<NodeId> },
-    /// This node's record, whether it knows a leader, the last entry that it would keep if it is about to recover, and what it has committed.
+    /// This node's record, whether it knows a leader, the last entry that a recovery from it would keep, and what it has committed.
+    /// A member that runs names that entry only while it has no leader, and release 0.3.0 never does.
     Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId>, outline: Outline },
     /// Where the sender's member is.
     Located(Location),
@@ -136,8 +137,8 @@ pub(crate) enum Location {
     Unknown,
     /// It is another member, and dials that one at these addresses.
     Elsewhere { route: String },
-    /// It is that member.
-    Here { has_leader: bool },
+    /// It is that member. The nonce is drawn at each start, so that a member knows its own answer.
+    Here { has_leader: bool, nonce: u64 },
 }
 
 /// The identity of the node at some address.

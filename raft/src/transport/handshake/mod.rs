@@ -75,6 +75,10 @@ pub(crate) struct Members {
     /// Whether one more unknown node may be accepted.
     pub(crate) accepts_unknown: bool,
     pub(crate) has_leader: bool,
+    /// The last entry of this node's log, while it has no leader.
+    pub(crate) last: Option<LogId>,
+    /// See [`Location::Here`].
+    pub(crate) nonce: u64,
     pub(crate) outline: Outline,
     /// Where this node dials the sender of the hello.
     pub(crate) route: String,
@@ -196,7 +200,7 @@ fn answer_anyone(
         }
         (Purpose::Find, _) => Answer::Refuse(Refusal::NotFormed),
         (Purpose::Look, AcceptedNodes::Formed(members)) => {
-            looked(members.has_leader, None, members.outline.clone())
+            looked(members.has_leader, members.last, members.outline.clone())
         }
         (Purpose::Look, AcceptedNodes::Listening { last }) => looked(false, *last, Outline::empty()),
         (Purpose::Look, AcceptedNodes::Forming { origin: Some(origin), .. }) => {
@@ -214,7 +218,7 @@ fn answer_anyone(
 /// A node with the same id but another incarnation is no copy: it has another disk.
 fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
     if hello.member == local.member && hello.incarnation == local.incarnation {
-        Location::Here { has_leader: members.has_leader }
+        Location::Here { has_leader: members.has_leader, nonce: members.nonce }
     } else if members.check(hello.member, hello.incarnation).is_ok() {
         Location::Elsewhere { route: members.route.clone() }
     } else {

@@ -20,6 +20,8 @@ fn listed() -> BTreeSet<NodeId> {
 fn members() -> Members {
     Members {
         has_leader: false,
+        last: None,
+        nonce: 0,
         outline: Outline::empty(),
         incarnations: [(NodeId(1), 11), (NodeId(3), 33), (NodeId(4), 0)].into(),
         addresses: [("n3".to_owned(), NodeId(3)), ("n4".to_owned(), NodeId(4))].into(),

@@ -42,6 +42,50 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
+    /// In etcd, each member gets the restored data. Here, all copies would be the only voter, and lead.
+    pub(super) async fn copy_recovered(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let twins = [order[0], order[1]];
+        self.stop_all();
+        self.wipe(&order[1..]);
+        self.keep_only(&order[..1]);
+        self.recover(&order[..1])?;
+        self.pods.swap_volume(twins[1], Some(self.pods.copy_volume(twins[0])));
+        self.pods.allow_exit(COPY);
+
+        // Twins that are cut off both take writes, and the operator would have to choose between those.
+        let is_cut_off = self.random.chance(400);
+        self.pods.set_clients(!is_cut_off);
+        self.cut_off(twins[1], is_cut_off);
+        twins.iter().for_each(|pod| self.pods.start(*pod));
+        let both_run = || twins.iter().all(|pod| self.pods.raft(*pod).is_some());
+        let has_halted = |pod: &usize| self.pods.halt_marker(*pod).is_some();
+        if is_cut_off {
+            self.wait("a recovered member starts", both_run).await?;
+            self.cut_off(twins[1], false);
+            self.wait(ONE_PROCESS, || twins.iter().any(has_halted)).await?;
+        } else {
+            let has_exited = |pod: &usize| self.pods.last_exit(*pod).is_some();
+            self.wait(ONE_PROCESS, || both_run() || twins.iter().any(has_exited)).await?;
+            if both_run() {
+                return Err(Failure::new(ONE_PROCESS, self.describe()));
+            }
+        }
+        self.pass(PATIENCE_NS).await?;
+
+        let runs_first = self.pods.raft(twins[0]).is_some() || has_halted(&twins[1]);
+        let [kept, copy] = if runs_first { twins } else { [twins[1], twins[0]] };
+        let must_recover = has_halted(&kept);
+        self.wipe(&[copy]);
+        if must_recover {
+            self.pods.stop(kept);
+            self.recover(&[kept])?;
+        }
+        self.pods.set_clients(true);
+        self.start_all();
+        Ok(())
+    }
+
     /// A copy may run only if it reaches nobody at its start.
     async fn start_copy(&mut self, original: usize, copy: usize) -> Result<(), Failure> {
         self.pods.note(&format!("the volume of p{copy} is a copy of that of p{original}"));

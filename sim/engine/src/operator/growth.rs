@@ -18,7 +18,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// Loses all volumes, and gives all pods a `--restore` that names `restorer`.
-    async fn prepare_restore(&self, restorer: usize) -> Result<(), Failure> {
+    pub(super) async fn prepare_restore(&self, restorer: usize) -> Result<(), Failure> {
         let saved = self.save_backup().await?;
         self.lose_volumes(&saved);
         for pod in 0..self.size {

@@ -74,7 +74,7 @@ impl<S: Service> Operator<'_, S> {
         })
     }
 
-    async fn status(&self, pod: usize) -> Option<raft::node::NodeStatus> {
+    pub(super) async fn status(&self, pod: usize) -> Option<raft::node::NodeStatus> {
         self.pods.raft(pod)?.status().await
     }
 

@@ -20,6 +20,7 @@ mod mistakes;
 mod pods;
 pub mod sites;
 pub mod small_node;
+mod survivors;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -142,6 +143,9 @@ impl<S: Service> Operator<'_, S> {
             Act::MisspellList => self.misspell_list().await,
             Act::CopyName => self.copy_name().await,
             Act::CopyVolume => self.copy_volume().await,
+            Act::CopyRecovered => self.copy_recovered().await,
+            Act::ForceStale => self.force_stale().await,
+            Act::RecoverJoiner => self.recover_joiner().await,
             Act::StrayVolume => self.stray_volume().await,
             Act::OldVolume => self.old_volume().await,
             Act::LoseAll => self.lose_all().await,

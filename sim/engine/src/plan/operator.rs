@@ -99,6 +99,12 @@ pub enum Act {
     RemoveWhileHealing,
     /// One member of a cluster that works is forced, with a certificate that the others reject.
     ForceWithWrongCertificate,
+    /// The volume of a recovered member is copied, and both start together.
+    CopyRecovered,
+    /// Two of five members are left. The one that has missed writes is forced, while the other one runs.
+    ForceStale,
+    /// A restored cluster is recovered from a member that has just got its first snapshot.
+    RecoverJoiner,
 }
 
 /// Its name in a plan.

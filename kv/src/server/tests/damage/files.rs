@@ -361,6 +361,16 @@ fn a_check_finds_a_log_that_is_older_than_the_store() {
 }
 
 #[test]
+fn a_member_that_has_begun_its_quarantine_is_not_recovered() {
+    run(async {
+        let members = with_older_log().await;
+        std::fs::create_dir(members.path(0, "removed.new")).unwrap();
+        let refused = Recovery::prepare(&[members.data_dir(0)], &mut |_| {}).err().unwrap().to_string();
+        assert!(refused.contains("has a folder removed.new"), "{refused}");
+    });
+}
+
+#[test]
 fn a_check_finds_that_only_a_witness_is_left() {
     let dir = tempfile::tempdir().unwrap();
     let member = DataDir::new(Arc::new(RealDisk), dir.path().to_owned(), setup(dir.path(), 1, 1).kv);
