@@ -399,20 +399,22 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Fails if the operator has named members, but that would have no effect. A new member would then form a cluster alone, beside its
-    /// real one. `given` is the command line as it was typed.
-    pub(crate) fn check_members_have_effect(&self, given: &[OsString]) -> Result<(), ConfigError> {
-        let wrong = |message: &str| Err(ConfigError::Value(message.to_owned()));
-        if self.etcd.config_file.is_some() {
-            if self.id.is_some() || !self.members.is_empty() {
-                return wrong(
-                    "--id and --member have no effect beside --config-file; list the members in that file",
-                );
-            }
-        } else if self.names_members() && !self.etcd.has_list() && etcd::has_empty_list_flag(given) {
-            return wrong(
-                "--initial-cluster or --initial-cluster-file is empty; list the members, or leave the flag out for a cluster of one",
-            );
+    /// Fails if etcd's configuration file would drop the members that the flags name. A new member would then form a cluster alone, beside
+    /// its real one.
+    pub(crate) fn check_ids_have_effect(&self) -> Result<(), ConfigError> {
+        if self.etcd.config_file.is_some() && (self.id.is_some() || !self.members.is_empty()) {
+            let message =
+                "--id and --member have no effect beside --config-file; list the members in that file";
+            return Err(ConfigError::Value(message.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The same if the only list is an empty flag. `given` is the command line as it was typed.
+    pub(crate) fn check_list_is_not_empty(&self, given: &[OsString]) -> Result<(), ConfigError> {
+        if self.names_members() && !self.etcd.has_list() && etcd::has_empty_list_flag(given) {
+            let message = "--initial-cluster or --initial-cluster-file is empty; list the members, or leave the flag out for a cluster of one";
+            return Err(ConfigError::Value(message.to_owned()));
         }
         Ok(())
     }

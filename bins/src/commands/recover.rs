@@ -209,7 +209,7 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
         Objection::Majority { .. } | Objection::Led { .. } => {
             "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
         }
-        Objection::SurvivorAhead { .. } => "for that, stop it, and give its directory too",
+        Objection::SurvivorAhead { .. } => "stop it, and give its directory too",
         Objection::Unidentified { address, .. } => {
             return Err(Failure::NotDone(format!(
                 "a node at {address} cannot be asked, because this command has no certificate, and may belong to a majority. Nothing was \

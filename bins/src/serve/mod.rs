@@ -341,10 +341,12 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
             format!("etcd Version: {}\nraftkv Version: {}", etcd::ETCD_VERSION, *crate::version::VERSION);
         return crate::output::print(versions.as_bytes()).map(|()| ExitCode::SUCCESS);
     }
-    // Both checks need the flags as they are before the next step. Their result is judged once the member is known.
-    let named_members = args.check_members_have_effect(&Vec::from_iter(std::env::args_os()));
+    // These checks need the flags as they are before the next step. Their result is judged once the member is known.
+    let named_members = args.check_ids_have_effect();
     let (args, log_format) = args.with_config_file(global.log_format)?;
-    let defaults = named_members.and_then(|()| args.check_etcd_defaults());
+    let defaults = named_members
+        .and_then(|()| args.check_list_is_not_empty(&Vec::from_iter(std::env::args_os())))
+        .and_then(|()| args.check_etcd_defaults());
     let args = args.after_restore()?;
     let mut stop =
         StopRequest { signals: StopSignals::new()?, with_stdin: args.stop_with_stdin, has_come: false };

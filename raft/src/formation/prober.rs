@@ -215,13 +215,15 @@ impl Prober {
         matches!(answer, Ok(Answer::Looked { last: None, .. }))
     }
 
-    /// What the node at `address` knows about the place of the member with this identity.
-    pub(crate) async fn locate(&self, address: &str, identity: &Identity) -> Option<Location> {
-        let hello = Hello {
-            cluster: Some(identity.cluster.as_ref()?.cluster),
-            incarnation: identity.incarnation,
-            ..Hello::anonymous(identity.member, NO_ID, Purpose::Locate)
-        };
+    /// What the node at `address` knows about the place of the `member` of `cluster` that has this disk.
+    pub(crate) async fn locate(
+        &self,
+        address: &str,
+        cluster: Option<u128>,
+        member: NodeId,
+        incarnation: u64,
+    ) -> Option<Location> {
+        let hello = Hello { cluster, incarnation, ..Hello::anonymous(member, NO_ID, Purpose::Locate) };
         match self.ask(address, &hello).await {
             Ok(Answer::Located(location)) => Some(location),
             _ => None,

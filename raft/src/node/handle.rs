@@ -11,9 +11,11 @@ use crate::clock::SharedClock;
 use crate::core::{
     Change, Configuration, Entry, Growth, Index, Member, NodeId, Reason, RequestError, RoleName, Term,
 };
+use crate::formation::Prober;
 use crate::internal::SpareSpace;
 use crate::net::{BoxStream, SharedNet};
 use crate::snapshot::{ChunkReader, SnapshotDir, SnapshotError, SnapshotFile};
+use crate::transport::handshake::Location;
 use crate::transport::{self, Caller, PeerOptions, Probe};
 use crate::wal::{LogReader, WalError};
 use crate::why::Journal;
@@ -191,6 +193,14 @@ pub fn stranded<R>(node: &RaftHandle<R>) -> watch::Receiver<bool> {
 /// Whether the messages of an election would reach `peer` now, and its own could come back. The caller must limit the wait.
 pub async fn is_ping_answered<R>(node: &RaftHandle<R>, peer: NodeId) -> bool {
     node.context.caller.is_ping_answered(peer).await
+}
+
+/// Whether `address` leads to this very node, which has this incarnation. A probe cannot tell it from a copy of its data directory.
+pub async fn is_own_address<R>(node: &RaftHandle<R>, incarnation: u64, address: &str) -> bool {
+    let HandleContext { cluster, clock, net, options, caller, .. } = &*node.context;
+    let prober = Prober::new(Arc::clone(clock), Arc::clone(net), options.clone());
+    let location = prober.locate(address, *cluster, node.id, incarnation).await;
+    matches!(location, Some(Location::Here { nonce, .. }) if nonce == caller.nonce())
 }
 
 /// A follower gets the leadership for its priority only while `can_lead` returns true. That must not wait. Only the first call counts.

@@ -29,8 +29,8 @@ pub enum RecoveryError {
     },
     /// A removed member was interrupted while it quarantined its files. Its next start would quarantine the recovered ones.
     #[error(
-        "{} has a folder {}, into which a removed member has begun to move its files; move them back and remove that folder, or move it \
-         elsewhere if it has a file `identity`",
+        "{} has a folder {}, into which a removed member has begun to move its files. If that has no file `identity`, move them back, \
+         and remove it. If it has one, it is a whole data directory: move it elsewhere, and recover it there",
         .path.display(), crate::datadir::QUARANTINE_BEGUN
     )]
     PartlyQuarantined {

@@ -294,7 +294,7 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
             "remove the flag, or correct the list. If the majority is really lost, `raftkv recover` ignores calls".to_owned()
         }
         Objection::SurvivorAhead { .. } => {
-            "remove the flag here. If that member cannot recover, stop it, and give both directories to `raftkv recover`".to_owned()
+            "remove the flag, and recover that member instead. If it cannot recover, stop it, and give both directories to `raftkv recover`".to_owned()
         }
         Objection::Recovered { .. } if is_shared => "remove the flag".to_owned(),
         Objection::Recovered { .. } | Objection::MoreUpToDate { .. } => format!(

@@ -34,7 +34,7 @@ const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
 /// How long a list that names only this member must stay the same before it counts. It may be half-written.
 pub(super) const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
 
-/// How many voters a member waits for. By default it waits for none, as without self-healing.
+/// How many voters a member waits for, and whether it takes writes yet. By default it waits for nothing.
 #[derive(Debug, Default)]
 pub struct VoterTarget(Mutex<Target>);
 
@@ -43,7 +43,6 @@ struct Target {
     voters: usize,
     /// Whether rule 2 applies.
     pauses_writes: bool,
-    /// A member that starts as the only voter also takes no writes until it has searched for `twins`.
     awaits_twin_search: bool,
 }
 
@@ -59,9 +58,14 @@ impl VoterTarget {
     /// Whether the member must not take writes as the leader of this configuration.
     #[must_use]
     pub fn holds_writes(&self, configuration: &Configuration) -> bool {
-        let Target { voters, pauses_writes, awaits_twin_search } = *lock(&self.0);
-        let awaits_voter = pauses_writes && voters > 1 && !mutant!("restorer-writes-alone");
-        configuration.voters.len() == 1 && (awaits_voter || awaits_twin_search)
+        let Target { voters, pauses_writes, .. } = *lock(&self.0);
+        pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
+    }
+
+    /// Whether writes must wait for a moment, because the member has just started, and may yet find a copy of itself that leads too.
+    #[must_use]
+    pub fn awaits_twin_search(&self) -> bool {
+        lock(&self.0).awaits_twin_search
     }
 
     pub(super) fn set_awaits_twin_search(&self, awaits: bool) {

@@ -165,7 +165,12 @@ enum LoneVerdict {
     Refused,
 }
 
-/// A restore or a flag can make the founders fewer than the listed members. The others may still have the old cluster, so this probes them.
+/// A restore or a flag can make the founders fewer than the listed members. The others may still have the old cluster, so:
+///
+/// 1. A start that was refused too often is not tried again.
+/// 2. The members that a restore has left out are probed.
+/// 3. A member that is to begin alone listens for others with the same order.
+/// 4. The answers of step 2 end the start, unless a forced member has passed step 3.
 async fn check_founders(
     intent: &Intent,
     found: &mut Inspection,
@@ -200,17 +205,20 @@ async fn check_founders(
     };
     let is_forced_alone = is_forced && verdict == LoneVerdict::Alone;
     refuse_beside_left_out(intent, left_out, is_forced_alone, found, recoverer).await?;
-    if verdict == LoneVerdict::Refused {
-        if is_forced || order == Some(LoneOrder::OnlyFounder) {
-            recoverer.record_refusal(found, intent.recover).await?;
-        }
-        if order == Some(LoneOrder::OnlyFounder) {
-            return Err(PrepareError::NotAlone);
-        }
-        tracing::warn!(
-            "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works or calls, or a node rejects its TLS settings"
-        );
+    if verdict != LoneVerdict::Refused {
+        return Ok(verdict);
     }
+    if order == Some(LoneOrder::OnlyFounder) {
+        // It has no other founders with whom it could start as usual.
+        recoverer.record_refusal(found, intent.recover).await?;
+        return Err(PrepareError::NotAlone);
+    }
+    if is_forced {
+        recoverer.record_refusal(found, intent.recover).await?;
+    }
+    tracing::warn!(
+        "--force-new-cluster is refused, and this member starts as usual: another member has it too, a cluster works or calls, or a node rejects its TLS settings"
+    );
     Ok(verdict)
 }
 

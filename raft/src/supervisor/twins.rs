@@ -110,7 +110,10 @@ impl Supervisor {
                 _ = leadership.wait_for(|now| now.leader.is_some()), if !always_searches => None,
                 found = search_twice => found,
             };
+            // Others may have joined it during the searches. Its twin is then the one to halt.
+            let has_grown = always_searches && !is_only_voter(raft);
             if let Some(conflict) = found
+                && !has_grown
                 && !mutant!("running-copy-stays")
             {
                 return conflict;
@@ -160,8 +163,10 @@ impl Supervisor {
         addresses: &BTreeSet<String>,
         timeout: Duration,
     ) -> Vec<(String, Location)> {
+        let cluster = own.cluster.as_ref().map(|record| record.cluster);
         let questions = addresses.iter().map(|address| async move {
-            let answer = clock::timeout(&*self.clock, timeout, self.prober.locate(address, own)).await;
+            let question = self.prober.locate(address, cluster, own.member, own.incarnation);
+            let answer = clock::timeout(&*self.clock, timeout, question).await;
             Some((address.clone(), answer.ok()??))
         });
         join_all(questions).await.into_iter().flatten().collect()

@@ -290,11 +290,12 @@ fn scripts_may_leave_flags_empty_and_repeat_them() {
 #[test]
 fn members_that_would_have_no_effect_are_refused() {
     let check = |line: &str, given: &[&str]| {
-        serve(line).check_members_have_effect(&Vec::from_iter(given.iter().map(OsString::from)))
+        serve(line).check_list_is_not_empty(&Vec::from_iter(given.iter().map(OsString::from)))
     };
     assert!(check("--name a", &["--initial-cluster="]).is_err());
     assert!(check("--name a", &["-initial-cluster-file", ""]).is_err());
-    assert!(check("--config-file f --id 1", &[]).is_err());
+    assert!(check("--config-file f", &["--initial-cluster-file="]).is_err());
+    assert!(serve("--config-file f --id 1").check_ids_have_effect().is_err());
     assert!(check("--name a", &["--initial-cluster-token="]).is_ok());
     assert!(check("--name a --initial-cluster-file f", &["--initial-cluster="]).is_ok());
 }

@@ -284,7 +284,7 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
     let mut found = None;
     for dir in &dirs {
         let lock = exclude_other_restores(dir)?;
-        // Another command may have restored here since the first check.
+        // Another command may have restored here since the first check. An empty folder is only this command's own mark.
         if !disk.list(&raft::snapshot::restore_dir(dir)).map_err(at(dir))?.is_empty() {
             backup::check_data_dir(&disk, dir).map_err(definite)?;
         }

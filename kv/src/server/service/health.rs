@@ -13,7 +13,7 @@ use raft::clock;
 use raft::core::{Change, NodeId, Space};
 use serde::{Deserialize, Serialize};
 
-use super::survey::{NoAnswer, OBSTACLES};
+use super::survey::{NoAnswer, OBSTACLES, OWN_OBSTACLES};
 use super::{Api, Service};
 use crate::wire::{MemberRole, NodeReport, ServerReason};
 
@@ -57,7 +57,7 @@ pub async fn health_reports(api: &Api) -> Reports {
 pub async fn full_silent_members(api: &Api, leader: &NodeReport) -> Vec<NodeId> {
     let service = &api.service;
     let if_full = |id: NodeId| async move {
-        let asking = service.survey_one(id, OBSTACLES);
+        let asking = service.survey_one(id, OWN_OBSTACLES);
         let answer = clock::timeout(&*service.local.clock, SILENT_MEMBER_TIMEOUT, asking).await.ok()?.ok()?;
         Answer::decode(&answer).health().has(Obstacle::ShortOfSpace).then_some(id)
     };
@@ -258,13 +258,12 @@ impl Service {
         (running.contains(&true) || raft::mutant!("successor-disconnected")).then_some(Obstacle::Disconnected)
     }
 
-    pub(super) async fn encoded_obstacles(&self) -> Bytes {
-        let unreached = self.unreached_voters().await;
+    pub(super) fn encoded_obstacles(&self, unreached: Vec<NodeId>) -> Bytes {
         let answer = Answer { obstacles: names(&self.health()), unreached };
         postcard::to_stdvec(&answer).unwrap_or_default().into()
     }
 
-    async fn unreached_voters(&self) -> Vec<NodeId> {
+    pub(super) async fn unreached_voters(&self) -> Vec<NodeId> {
         let Some(node) = self.local.node() else { return Vec::new() };
         let configuration = Arc::clone(&node.membership.borrow().configuration);
         let is_other_voter = |id: &NodeId| *id != self.local.options.id && configuration.is_voter(*id);

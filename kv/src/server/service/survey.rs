@@ -25,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Asks a member for its obstacles, and for the voters that it does not reach.
 pub(super) const OBSTACLES: &[u8] = b"obstacles\x01";
 
+/// Asks a member only for its obstacles. It answers without waiting for others.
+pub(super) const OWN_OBSTACLES: &[u8] = b"own obstacles\x01";
+
 /// Asks a member how much disk space it has for deletes.
 pub(super) const SPARE_BYTES: &[u8] = b"spare bytes\x01";
 
@@ -93,7 +96,8 @@ impl Service {
             overview::QUESTION => self.encoded_health().await,
             Report::QUESTION => self.usage.report().encode(),
             SPARE_BYTES => self.encoded_spare_bytes(),
-            OBSTACLES => self.encoded_obstacles().await,
+            OBSTACLES => self.encoded_obstacles(self.unreached_voters().await),
+            OWN_OBSTACLES => self.encoded_obstacles(Vec::new()),
             _ => Bytes::new(),
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raft::address;
 use raft::core::{Member, NodeId, Reason};
+use raft::internal::is_own_address;
 
 use crate::client::{ClientError, Consistency};
 use crate::server::service::Api;
@@ -120,7 +121,7 @@ impl Announcer<'_> {
         let mut failures = Vec::new();
         for address in address::split(list) {
             match node.raft.probe_member(self.id, address).await {
-                Ok(found) if found.incarnation == known.incarnation => {}
+                Ok(_) if is_own_address(&node.raft, known.incarnation, address).await => {}
                 Ok(_) => failures.push(format!("another node is at {address}")),
                 Err(Reason::NotReady { reason, .. }) => failures.push(reason),
                 Err(reason) => failures.push(reason.to_string()),

@@ -117,7 +117,7 @@ impl LogWriter {
     }
 
     /// Returns a job that fails the node if its log was deleted. An idle member would notice that only at its next write, and count
-    /// as a spare until then. The job may run on any worker.
+    /// as a spare until then. The job runs with each measurement of the free space, so not if that is turned off.
     pub(crate) fn deletion_check(&self) -> impl FnOnce() + Send + use<> {
         let inner = Arc::clone(&self.inner);
         move || {

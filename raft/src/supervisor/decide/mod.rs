@@ -64,7 +64,7 @@ mod write_pause;
 
 use std::collections::BTreeSet;
 
-use crate::core::NodeId;
+use crate::core::{LogId, NodeId};
 pub(crate) use bootstrap::are_founders_present;
 pub use first_start::{
     BackupOrigin, BootstrapIntent, DeadEnd, has_begun_alone, is_restore_outdated, may_start_without_list,
@@ -113,6 +113,8 @@ pub struct LifeCycle {
     met_members: BTreeSet<NodeId>,
     /// The same for the clusters from which this member's was recovered.
     met_ancestors: BTreeSet<NodeId>,
+    /// Of the running members whose logs are newer than the recovery's: the last entry, the id and the address of the best one.
+    best_survivor: Option<(LogId, NodeId, String)>,
     /// The addresses that have rejected a recovery's probe, and have not answered since.
     rejections: Rejections,
 }
@@ -131,6 +133,7 @@ impl LifeCycle {
             is_opposed: false,
             met_members: BTreeSet::new(),
             met_ancestors: BTreeSet::new(),
+            best_survivor: None,
             rejections: Rejections::new(),
         }
     }
@@ -369,6 +372,25 @@ mod tests {
         assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
         let step = (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen);
         assert!(matches!(step, Some(Step::Refuse { is_shared: true, .. })), "{step:?}");
+    }
+
+    #[test]
+    fn a_recovery_remembers_a_better_survivor_unless_it_claims_no_entry() {
+        let entry = |index| LogId { index: crate::core::Index(index), ..LogId::ZERO };
+        let verdict = |last| {
+            let voters = [(1..=5).map(NodeId).collect(), BTreeSet::new()];
+            let survivors = [NodeId(1)].into();
+            let claim = RecoveryClaim { cluster: 7, survivors, last, voters, ..RecoveryClaim::default() };
+            let list: List = [("b".to_owned(), "b".to_owned())].into();
+            let view = |sights| View::new(LocalState::Recovering(claim.clone()), list.clone(), sights);
+            let other =
+                ProbedPeer { last: Some(entry(9)), ..ProbedPeer::new("b".to_owned(), NodeId(2), Some(7)) };
+            let mut life_cycle = LifeCycle::new(StartOptions::new(String::new()));
+            assert_eq!(life_cycle.step(&view(vec![other])), Step::Listen);
+            (0..10).map(|_| life_cycle.step(&view(Vec::new()))).find(|step| *step != Step::Listen).unwrap()
+        };
+        assert!(matches!(verdict(entry(8)), Step::Refuse { objection: Objection::SurvivorAhead { .. }, .. }));
+        assert_eq!([verdict(entry(9)), verdict(LogId::ZERO)], [Step::Recover, Step::Recover]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::{LifeCycle, Objection, ProbedPeer, RecoveryClaim, Step, View};
-use crate::core::NodeId;
+use crate::core::{LogId, NodeId};
 use crate::lineage::supersedes;
 use crate::mutant;
 
@@ -24,6 +24,7 @@ impl LifeCycle {
         }
         self.met_members.extend(members.iter().map(|peer| peer.id));
         self.met_ancestors.extend(ancestors(own, view).map(|peer| peer.id));
+        self.note_better_survivors(own, &members);
         self.rejections.extend(view.rejections.clone());
         for peer in &view.sights {
             self.rejections.remove(&peer.address);
@@ -56,7 +57,7 @@ impl LifeCycle {
         if let Some(objection) = self.living_leader(own, &members, view) {
             return self.refuse_or_linger(objection);
         }
-        if let Some(objection) = self.better_survivor(own, &members) {
+        if let Some(objection) = self.better_survivor() {
             return self.refuse_or_linger(objection);
         }
         if let Some(objection) = self.unidentified_node() {
@@ -113,10 +114,25 @@ impl LifeCycle {
 
     /// Two of five members are left, and the operator recovers the one that was down before the others were lost. The other one runs, and
     /// has the writes since then. The verdict waits for the last round, because a majority is the better reason.
-    fn better_survivor(&self, own: &RecoveryClaim, members: &[&ProbedPeer]) -> Option<Objection> {
-        let best = members.iter().max_by_key(|peer| peer.last)?;
-        let counts = best.last > Some(own.last) && self.is_quiet() && !mutant!("stale-survivor-recovers");
-        counts.then(|| Objection::SurvivorAhead { member: best.id, address: best.address.clone() })
+    fn better_survivor(&self) -> Option<Objection> {
+        let (_, member, address) = self.best_survivor.clone()?;
+        self.is_quiet().then_some(Objection::SurvivorAhead { member, address })
+    }
+
+    /// It is remembered, because it may be restarting in the last round.
+    fn note_better_survivors(&mut self, own: &RecoveryClaim, members: &[&ProbedPeer]) {
+        // A damaged member claims no entry, although it may have the newest ones. It is refused for its damage instead.
+        if own.last == LogId::ZERO || mutant!("stale-survivor-recovers") {
+            return;
+        }
+        for peer in members.iter().filter(|peer| !peer.is_recovering) {
+            if let Some(last) = peer.last
+                && last > own.last
+            {
+                self.best_survivor =
+                    self.best_survivor.take().max(Some((last, peer.id, peer.address.clone())));
+            }
+        }
     }
 
     /// With a wrong certificate, or none, this member hears nothing from a majority that works. So a rejected handshake is not silence.

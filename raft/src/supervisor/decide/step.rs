@@ -142,7 +142,7 @@ pub enum Objection {
     },
     /// A member has tried to reach this one, but none answers at the known addresses.
     Called,
-    /// Another member runs, and its log is more up to date.
+    /// Another member, which runs as usual and is no claimant, has a more up-to-date log.
     SurvivorAhead {
         /// That member.
         member: NodeId,
@@ -180,7 +180,7 @@ impl fmt::Display for Objection {
             }
             Self::SurvivorAhead { member, address } => write!(
                 f,
-                "member {} at {address} runs and has a more up-to-date log, whose last writes would be lost; recover that member instead",
+                "member {} at {address} runs and has a more up-to-date log, whose last writes would be lost",
                 member.0
             ),
             Self::MoreUpToDate { member, address } => {

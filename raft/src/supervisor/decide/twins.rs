@@ -3,6 +3,7 @@
 //! An operator may copy a directory to make a new member, or an old machine may boot after its member has moved. Twins have the same id
 //! and incarnation, so the others cannot tell them apart. If one took the other's place, the cluster would lose the votes and the entries
 //! that the other has promised. So the one that already works in the cluster stays, whichever directory is the older one.
+//! If each is the only voter, both work. The first that finds the other halts then, and both may.
 
 use super::{Cause, Conflict};
 use crate::mutant;

@@ -124,7 +124,8 @@ pub(crate) enum Answer {
     /// This node, and the member with the sender's address.
     Found { by: NodeId, member: Option<NodeId> },
     /// This node's record, whether it knows a leader, the last entry that a recovery from it would keep, and what it has committed.
-    /// A member that runs names that entry only while it has no leader, and release 0.3.0 never does.
+    /// A member that runs names that entry only while it has no leader, and release 0.3.0 never does. A node without a cluster names
+    /// an entry if it has a restored backup.
     Looked { record: Option<ClusterRecord>, has_leader: bool, last: Option<LogId>, outline: Outline },
     /// Where the sender's member is.
     Located(Location),

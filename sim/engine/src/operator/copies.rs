@@ -73,13 +73,16 @@ impl<S: Service> Operator<'_, S> {
         }
         self.pass(PATIENCE_NS).await?;
 
-        let runs_first = self.pods.raft(twins[0]).is_some() || has_halted(&twins[1]);
-        let [kept, copy] = if runs_first { twins } else { [twins[1], twins[0]] };
-        let must_recover = has_halted(&kept);
-        self.wipe(&[copy]);
-        if must_recover {
-            self.pods.stop(kept);
-            self.recover(&[kept])?;
+        // The volume that has gone on is kept, on the member's own pod.
+        let [own, other] = twins;
+        let has_other_gone_on = self.pods.raft(other).is_some();
+        let volume = self.pods.swap_volume(other, None);
+        if has_other_gone_on {
+            self.pods.swap_volume(own, Some(volume));
+        }
+        if has_halted(&own) {
+            self.pods.stop(own);
+            self.recover(&[own])?;
         }
         self.pods.set_clients(true);
         self.start_all();
