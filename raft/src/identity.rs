@@ -70,6 +70,11 @@ impl ClusterRecord {
             ..Configuration::of_voters(self.members.keys().copied())
         }
     }
+
+    /// Whether release 0.4.0 or a later one has initialised the disks of all founders.
+    pub(crate) fn is_formed_by_0_4(&self) -> bool {
+        self.members.values().all(|founder| is_from_0_4(founder.incarnation))
+    }
 }
 
 /// The identity of this node.
@@ -177,6 +182,23 @@ fn without_identity(name: &str) -> String {
     }
 }
 
+/// The last three bytes of each incarnation that release 0.4.0 or a later one draws. Earlier releases draw all bits.
+///
+/// The record of a cluster cannot get a new field, and has each founder's incarnation. So this mark lets every member know for good
+/// which founders were new, without reaching them again.
+const MARK_OF_0_4: u64 = u64::from_be_bytes(*b"\0\0\0\0\0r04");
+const MARK_MASK: u64 = 0xff_ffff;
+
+/// The incarnation of an empty disk. `seed` must be random.
+pub(crate) fn new_incarnation(seed: u64) -> u64 {
+    (SplitMix64::new(seed).next_u64() & !MARK_MASK) | MARK_OF_0_4
+}
+
+/// Whether release 0.4.0 or a later one has initialised this disk. One in 16 million older disks is mistaken for that.
+pub(crate) const fn is_from_0_4(incarnation: u64) -> bool {
+    incarnation & MARK_MASK == MARK_OF_0_4
+}
+
 /// Reads the identity in `dir`, or creates a new one, durably. Repairs its two files. Creates the directory if necessary. The caller must lock
 /// it if others could use it at the same time.
 ///
@@ -202,8 +224,7 @@ pub fn open(disk: &dyn Disk, dir: &Path, member: NodeId, seed: u64) -> Result<Id
     }
     refuse_orphans(disk, dir)?;
     sync_ancestors(disk, dir)?;
-    let identity =
-        Identity { member, incarnation: SplitMix64::new(seed).next_u64(), cluster: None, log_created: false };
+    let identity = Identity { member, incarnation: new_incarnation(seed), cluster: None, log_created: false };
     store(disk, dir, &identity)?;
     Ok(identity)
 }

@@ -8,7 +8,7 @@ pub use crate::disk::pinned::DirReplaced;
 pub use crate::disk::real::quota_as_full;
 pub use crate::healing::healer::voter_target;
 pub use crate::history::{damaged_outlines, is_outline_foreign};
-pub use crate::machine::encoding::{encode_intact, is_same_value};
+pub use crate::machine::encoding::{ValueError, encode_intact, is_same_value};
 pub use crate::machine::node::typed_node;
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::handle::{

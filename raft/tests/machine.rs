@@ -1,5 +1,7 @@
 //! A replicated type on three real nodes in this process.
 
+mod calendar;
+mod formats;
 mod healing;
 mod operations;
 mod values;

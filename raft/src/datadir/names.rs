@@ -145,7 +145,7 @@ names! {
     /// The next `FORCED`.
     FORCED_STAGED = "FORCED.tmp", "{}", "supervisor", Temporary;
 
-    /// Keeps the member stopped: after a split brain, after a recovery has fenced it, or because this directory is a copy.
+    /// Keeps the member stopped: after a split brain, after a recovery has fenced it, because this directory is a copy, or because its state in `raft::machine` differs from a majority's.
     CONFLICT = "CONFLICT", "{}", "supervisor", Record;
     /// The next `CONFLICT`.
     CONFLICT_STAGED = "CONFLICT.tmp", "{}", "supervisor", Temporary;

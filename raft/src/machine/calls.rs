@@ -3,6 +3,7 @@
 //! A call keeps its session and request number however often it is sent, so repeating it is always safe: see
 //! [`sessions`](super::sessions).
 
+mod calendar;
 pub(super) mod compare;
 pub(super) mod format;
 pub(super) mod survey;
@@ -21,11 +22,12 @@ use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
 use crate::blocking::{SharedBlocking, Worker};
 use crate::clock::{SharedClock, sleep, timeout};
-use crate::core::{Change, Index, NodeId, Reason, RequestError, Term};
+use crate::core::{Change, Configuration, Index, NodeId, Reason, RequestError, Term};
 use crate::internal::VoterTarget;
 use crate::node::{ClusterTime, Leadership, RaftHandle};
 use crate::transport::PeerRequest;
-use format::LastSurvey;
+use calendar::Calendar;
+use format::LastObstacle;
 
 /// How many calls may be open between the oldest and the newest. Limits the answers that the replicated state keeps.
 const OPEN_MAX: u64 = 4096;
@@ -40,7 +42,8 @@ pub(super) struct Calls {
     /// How long calls and reads try.
     pub(super) timeout: Duration,
     pub(super) voter_target: Arc<VoterTarget>,
-    format_survey: LastSurvey,
+    format_obstacle: LastObstacle,
+    calendar: Calendar,
     blocking: SharedBlocking,
     digest_worker: OnceLock<Arc<dyn Worker>>,
     time: ClusterTime,
@@ -107,7 +110,8 @@ impl Calls {
             shared,
             timeout,
             voter_target,
-            format_survey: LastSurvey::default(),
+            format_obstacle: LastObstacle::default(),
+            calendar: Calendar::default(),
             blocking,
             digest_worker: OnceLock::new(),
             process,
@@ -257,7 +261,11 @@ impl Calls {
         if member == self.raft.id() {
             return self.perform(request).await;
         }
-        let answer = self.raft.ask(member, pack(&request)?.into()).await.map_err(|error| match error {
+        self.ask_other(member, &request).await
+    }
+
+    async fn ask_other(&self, member: NodeId, request: &Request<'_>) -> Result<Reply, RequestError> {
+        let answer = self.raft.ask(member, pack(request)?.into()).await.map_err(|error| match error {
             // The leader was added to the cluster while this member was away.
             RequestError::NotDone(Reason::NotMember(_)) => Reason::NotLeader { leader: None }.into(),
             error => error,
@@ -278,7 +286,7 @@ impl Calls {
             // The caller tries again.
             return Err(Reason::NotEstablished.into());
         }
-        self.raft.propose(format::pack(self, &content)?).await
+        self.raft.propose(format::pack(self, &content).await?).await
     }
 
     /// Does what a member asks.
@@ -286,20 +294,28 @@ impl Calls {
         let changed = match request {
             Request::Append(body) => return self.append(Content::Body(body)).await,
             Request::AppendKeyed(call) => return self.append(Content::Keyed(call)).await,
-            Request::Version => return number_reply(self.shared.versions.newest().number()),
+            Request::Version => return number_reply(self.shared.versions.newest().number().into()),
             Request::Format => return number_reply(FORMAT_4.into()),
+            Request::Calendar => return number_reply(calendar::own_ms(self)),
             Request::Digest(sample) => {
-                return Box::pin(compare::digest(self, sample))
-                    .await
-                    .map_or(Ok(Reply::Nothing), number_reply);
+                return match Box::pin(compare::digest(self, sample)).await {
+                    Some(digest) => number_reply(digest.into()),
+                    None => Ok(Reply::Nothing),
+                };
             }
             Request::AddMember(id, address) => {
-                self.refuse_if_joining(id, address).await?;
-                self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
+                // Boxed, so that the future of a call stays small.
+                Box::pin(self.add_member(id, address)).await
             }
             Request::RemoveMember(id) => self.raft.change_membership(vec![Change::Remove(id)]).await,
         };
         changed.map(|_| Reply::Nothing)
+    }
+
+    async fn add_member(&self, id: NodeId, address: &str) -> Result<Configuration, RequestError> {
+        self.refuse_if_joining(id, address).await?;
+        format::check_new_member(self, id, address).await?;
+        self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
     }
 
     /// On the leader: answers a repeated request to add a learner. One with a small disk might wait for its vote for ever.
@@ -462,7 +478,7 @@ impl Calls {
     }
 }
 
-fn number_reply(number: u32) -> Result<Reply, RequestError> {
+fn number_reply(number: u64) -> Result<Reply, RequestError> {
     Ok(Reply::Done(encode(&number).map_err(Reason::Encoding)?.into()))
 }
 

@@ -57,8 +57,8 @@ impl Context {
         self.time
     }
 
-    /// The date and time of day, in whole milliseconds, for rules such as "expires at midnight". It is read from the leader's clock, and
-    /// never goes back: after a leader whose clock was ahead, it stands still until the next leader's clock has caught up. It can
+    /// The date and time of day, in whole milliseconds, for rules such as "expires at midnight". It is read from the leader's clock, if a
+    /// majority confirms that, and otherwise from theirs. It never goes back: after clocks that were ahead, it stands still. It can
     /// also jump ahead, so measure timeouts with [`time`](Self::time).
     ///
     /// It is [`UNIX_EPOCH`](SystemTime::UNIX_EPOCH) until all members run raftkv 0.4.0 or later. To use it in a type that runs, raise

@@ -18,79 +18,163 @@ use rmpv::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(super) use digest::Purpose;
-use digest::{place_of_change, summarize};
+use crate::core::Reason;
+use digest::{Digests, Summary, place_of_change, to_tree};
 use nested_options::PREFIX;
 use path::key_name;
 
 /// How many names are tested for one value. Each test decodes all of it.
 const PROBES_MAX: usize = 64;
 
+/// Why a state, command or response does not arrive as it is.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ValueError {
+    /// Its `Serialize` has failed.
+    #[error("cannot encode a {type_name}: {why}")]
+    Unencodable {
+        /// Its type.
+        type_name: &'static str,
+        /// The type's message, with the path.
+        why: String,
+    },
+    /// Its `Deserialize` has failed.
+    #[error("cannot read a {type_name}: {why}")]
+    Undecodable {
+        /// Its type.
+        type_name: &'static str,
+        /// The type's message, with the path.
+        why: String,
+    },
+    /// Decoding gives another value.
+    #[error("a {type_name} is another value after decoding{place}")]
+    Changed {
+        /// Its type.
+        type_name: &'static str,
+        /// Where it differs, as the end of a sentence.
+        place: String,
+    },
+    /// Its `Serialize` or `Deserialize` has panicked with this message.
+    #[error("its code panicked: {0}")]
+    Panicked(String),
+}
+
+impl ValueError {
+    fn unencodable(type_name: &'static str, why: &dyn Display) -> Self {
+        Self::Unencodable { type_name, why: why.to_string() }
+    }
+
+    fn undecodable(type_name: &'static str, why: &dyn Display) -> Self {
+        Self::Undecodable { type_name, why: why.to_string() }
+    }
+}
+
+/// For functions that were released with a text as their error.
+impl From<ValueError> for String {
+    fn from(error: ValueError) -> Self {
+        error.to_string()
+    }
+}
+
+impl From<ValueError> for Reason {
+    fn from(error: ValueError) -> Self {
+        Self::Encoding(error.to_string())
+    }
+}
+
+/// An encoded value, and the digests of its original.
+pub(super) struct Encoded {
+    pub(super) bytes: Vec<u8>,
+    pub(super) digests: Digests,
+}
+
+impl Encoded {
+    /// The bytes, if decoding them gives the original again.
+    pub(super) fn intact<T: Serialize + DeserializeOwned>(self, original: &T) -> Result<Vec<u8>, ValueError> {
+        let decoded: T = read(&self.bytes)?;
+        if summarize(&decoded)?.digests.round_trip == self.digests.round_trip {
+            return Ok(self.bytes);
+        }
+        Err(ValueError::Changed { type_name: type_name::<T>(), place: place_of_change(original, &decoded) })
+    }
+}
+
 /// Encodes a state, command or response, as it is stored and sent.
 ///
 /// # Errors
 /// The type refuses to be encoded.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    encode_with_digest(value).map(|(bytes, _)| bytes)
+    Ok(encode_extended(value)?.bytes)
 }
 
-/// Also returns the digest for a round trip.
-fn encode_with_digest<T: Serialize>(value: &T) -> Result<(Vec<u8>, u64), String> {
-    let summary =
-        summarize(value, Purpose::RoundTrip).map_err(|error| cannot("encode", type_name::<T>(), &error))?;
-    let mut bytes = encode_plain(value)?;
-    if !summary.nils_in_some.is_empty() && !crate::mutant!("machine-nested-option-lost") {
-        bytes = nested_options::extend(&bytes, &summary.nils_in_some)
-            .map_err(|error| cannot("encode", type_name::<T>(), &error))?;
+/// Encodes a value, with the extension if it has nested options.
+pub(super) fn encode_extended<T: Serialize>(value: &T) -> Result<Encoded, ValueError> {
+    let Summary { digests, has_nested_options } = summarize(value)?;
+    if !has_nested_options || crate::mutant!("machine-nested-option-lost") {
+        return Ok(Encoded { bytes: encode_plain(value)?, digests });
     }
-    Ok((bytes, summary.digest))
+    match to_tree(value).and_then(|tree| nested_options::write(&tree)) {
+        Ok(bytes) => Ok(Encoded { bytes, digests }),
+        Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
+    }
 }
 
 /// Encodes a value as release 0.3.0 does, which loses nested options.
-pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    rmp_serde::to_vec_named(value).map_err(|error| cannot("encode", type_name::<T>(), &error))
+pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, ValueError> {
+    match rmp_serde::to_vec_named(value) {
+        Ok(bytes) => Ok(bytes),
+        Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
+    }
 }
 
 /// Encodes a value plainly if its type reads that as the same one. Many types keep `Some(None)` by a function of their own, which
-/// worked in 0.3.0 and so must not wait for format 4. Also returns the digest for a round trip.
-pub(super) fn encode_compatibly<T: Serialize + DeserializeOwned>(
-    value: &T,
-) -> Result<(Vec<u8>, u64), String> {
-    let (bytes, original) = encode_with_digest(value)?;
-    if has_nested_options(&bytes) {
-        let plain = encode_plain(value)?;
-        if decode::<T>(&plain).and_then(|decoded| digest(&decoded, Purpose::RoundTrip)) == Ok(original) {
-            return Ok((plain, original));
+/// worked in 0.3.0 and so must not wait for format 4.
+pub(super) fn encode_compatibly<T: Serialize + DeserializeOwned>(value: &T) -> Result<Encoded, ValueError> {
+    let mut encoded = encode_extended(value)?;
+    if has_nested_options(&encoded.bytes) {
+        let plain = Encoded { bytes: encode_plain(value)?, digests: encoded.digests };
+        if let Ok(bytes) = plain.intact(value) {
+            encoded.bytes = bytes;
         }
     }
-    Ok((bytes, original))
+    Ok(encoded)
 }
 
 /// Encodes a value, and makes sure that decoding gives the same one.
 ///
 /// # Errors
 /// It would not. The message says where.
-pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
-    let (bytes, original) = encode_compatibly(value)?;
-    let decoded: T = decode(&bytes)?;
-    if digest(&decoded, Purpose::RoundTrip)? != original {
-        let place = place_of_change(value, &decoded);
-        return Err(format!("a {} is another value after decoding{place}", type_name::<T>()));
-    }
-    Ok(bytes)
+pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, ValueError> {
+    encode_compatibly(value)?.intact(value)
 }
 
-/// A number that is the same for equal values, whatever the order in their maps and sets.
-pub(super) fn digest<T: Serialize>(value: &T, purpose: Purpose) -> Result<u64, String> {
-    let summary = summarize(value, purpose).map_err(|error| cannot("encode", type_name::<T>(), &error))?;
-    Ok(summary.digest)
+fn summarize<T: Serialize>(value: &T) -> Result<Summary, ValueError> {
+    match digest::summarize(value) {
+        Ok(summary) => Ok(summary),
+        Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
+    }
+}
+
+/// A number that is the same on all members for equal values, whatever the order in their maps and sets.
+pub(super) fn digest<T: Serialize>(value: &T) -> Result<u64, ValueError> {
+    Ok(summarize(value)?.digests.comparison)
+}
+
+/// The same for an encoded value.
+pub(super) fn digest_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<u64, ValueError> {
+    digest(&read::<T>(bytes)?)
 }
 
 /// Whether members count two encodings of a `T` as the same value.
 #[must_use]
 pub fn is_same_value<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) -> bool {
-    let digest_of = |bytes| digest(&decode::<T>(bytes).ok()?, Purpose::Comparison).ok();
-    one == other || digest_of(one).is_some_and(|digest| Some(digest) == digest_of(other))
+    if one == other {
+        return true;
+    }
+    match (digest_encoded::<T>(one), digest_encoded::<T>(other)) {
+        (Ok(one), Ok(other)) => one == other,
+        _ => false,
+    }
 }
 
 /// Decodes a state, command or response, for example for an [`Observer`](super::Observer).
@@ -98,20 +182,30 @@ pub fn is_same_value<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) 
 /// # Errors
 /// The bytes are of another type. The message says how to fix it.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let failed = |why: &dyn Display| cannot("read", type_name::<T>(), why);
-    let from_tree = || parse(bytes).map(|(tree, _)| nested_options::read(tree));
-    if has_nested_options(bytes) {
-        return from_tree().ok_or_else(|| failed(&"it is damaged"))?.map_err(|error| failed(&error));
-    }
-    rmp_serde::from_slice(bytes).map_err(|error| match from_tree() {
-        // This one has the path.
-        Some(Err(located)) => failed(&located),
-        _ => failed(&error),
-    })
+    Ok(read(bytes)?)
 }
 
-fn cannot(verb: &str, type_name: &str, why: &dyn Display) -> String {
-    format!("cannot {verb} a {type_name}: {why}")
+fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ValueError> {
+    if has_nested_options(bytes) {
+        return read_from_tree(bytes);
+    }
+    match rmp_serde::from_slice(bytes) {
+        Ok(value) => Ok(value),
+        Err(error) => match read_from_tree::<T>(bytes) {
+            Err(with_path) => Err(with_path),
+            Ok(_) => Err(ValueError::undecodable(type_name::<T>(), &error)),
+        },
+    }
+}
+
+fn read_from_tree<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ValueError> {
+    let Some((tree, _)) = parse(bytes) else {
+        return Err(ValueError::undecodable(type_name::<T>(), &"it is damaged"));
+    };
+    match nested_options::read(tree) {
+        Ok(value) => Ok(value),
+        Err(error) => Err(ValueError::undecodable(type_name::<T>(), &error)),
+    }
 }
 
 fn has_nested_options(bytes: &[u8]) -> bool {
@@ -189,17 +283,24 @@ fn ignored_field<T: Serialize + DeserializeOwned>(bytes: &[u8], value: &T) -> Op
     let mut names = BTreeSet::new();
     missing.retain(|path| names.insert((path.len(), path.last().map(|step| step.name.clone()))));
     let has_no_effect = |path: &[Step], probe: Value| {
-        let mut changed = stored.clone();
-        *path.iter().try_fold(&mut changed, |value, step| child(value, step.position))? = probe;
-        let mut probed = Vec::from(if has_nested_options(bytes) { &[PREFIX][..] } else { &[] });
-        rmpv::encode::write_value(&mut probed, &changed).ok()?;
+        let Some(probed) = replaced(bytes, &stored, path, probe) else { return false };
+        let Ok(value) = read::<T>(&probed) else { return false };
         // Only the length, because the order of a hash map differs each time.
-        (encode_plain(&decode::<T>(&probed).ok()?).ok()?.len() == again.len()).then_some(())
+        encode_plain(&value).is_ok_and(|plain| plain.len() == again.len())
     };
     let probes = || [Value::from(true), Value::from("a value that no field has")];
     let mut suspects = missing.iter().take(PROBES_MAX);
-    let ignored = suspects.find(|path| probes().into_iter().all(|it| has_no_effect(path, it).is_some()))?;
+    let ignored = suspects.find(|path| probes().into_iter().all(|it| has_no_effect(path, it)))?;
     Some(dotted(ignored))
+}
+
+/// The encoding `bytes`, whose tree is `stored`, with another value at `path`.
+fn replaced(bytes: &[u8], stored: &Value, path: &[Step], value: Value) -> Option<Vec<u8>> {
+    let mut changed = stored.clone();
+    *path.iter().try_fold(&mut changed, |parent, step| child(parent, step.position))? = value;
+    let mut encoded = if has_nested_options(bytes) { vec![PREFIX] } else { Vec::new() };
+    rmpv::encode::write_value(&mut encoded, &changed).ok()?;
+    Some(encoded)
 }
 
 /// The path of a part of `one` that `other` lacks or has with another value. Empty if they differ as a whole.
@@ -339,36 +440,73 @@ mod tests {
         assert_eq!(unknown::<Changed>(&job(None)), None);
     }
 
+    fn compared(value: impl Serialize) -> u64 {
+        digest(&value).unwrap()
+    }
+
     #[test]
     fn nested_options_and_digests_do_not_change() {
         let value =
             (Some(None::<u8>), None::<u8>, vec![Some(Some(()))], job(Some(1)), Ok::<_, ()>((-1, 1.5, true)));
-        let text = format!(
-            "{}\n{:x}\n",
-            hex(&encode(&value).unwrap()),
-            digest(&value, Purpose::Comparison).unwrap()
-        );
+        let text = format!("{}\n{:x}\n", hex(&encode(&value).unwrap()), digest(&value).unwrap());
         check_text("machine-4-values", &text);
-        assert_eq!(encode(&job(None)), encode_plain(&job(None)));
+        assert_eq!(encode(&job(None)).unwrap(), encode_plain(&job(None)).unwrap());
     }
 
     #[test]
     #[expect(clippy::disallowed_types, reason = "a user's type may have them")]
     fn the_order_counts_in_lists_but_not_in_maps_and_sets() {
         use std::collections::{HashMap, HashSet, LinkedList, VecDeque};
-        fn of(value: impl Serialize) -> u64 {
-            digest(&value, Purpose::Comparison).unwrap()
-        }
         let map = |shift| (0..50).map(|key| (key, (key + shift) % 50)).collect::<HashMap<u8, u8>>();
-        assert_eq!(of(map(0)), of(map(0)));
-        assert_ne!(of(map(0)), of(map(1)));
-        assert_eq!(of((0..50).collect::<HashSet<u8>>()), of((0..50).collect::<HashSet<u8>>()));
-        assert_ne!(of(vec![1, 2]), of(vec![2, 1]));
+        assert_eq!(compared(map(0)), compared(map(0)));
+        assert_ne!(compared(map(0)), compared(map(1)));
+        assert_eq!(compared((0..50).collect::<HashSet<u8>>()), compared((0..50).collect::<HashSet<u8>>()));
+        assert_ne!(compared(vec![1, 2]), compared(vec![2, 1]));
         assert_eq!(
-            [of(&[1, 2][..]), of(VecDeque::from([1, 2])), of(LinkedList::from([1, 2]))],
-            [of(vec![1, 2]); 3]
+            [compared(&[1, 2][..]), compared(VecDeque::from([1, 2])), compared(LinkedList::from([1, 2]))],
+            [compared(vec![1, 2]); 3]
         );
-        assert_eq!(of(BTreeSet::from([1, 2])), of(HashSet::from([2, 1])));
+        assert_eq!(compared(BTreeSet::from([1, 2])), compared(HashSet::from([2, 1])));
+    }
+
+    #[test]
+    fn the_name_of_a_collection_does_not_make_it_a_list() {
+        /// A set that lists its elements in the order of their insertion.
+        struct Vec([u8; 2]);
+        impl<'a> IntoIterator for &'a Vec {
+            type Item = &'a u8;
+            type IntoIter = std::slice::Iter<'a, u8>;
+            fn into_iter(self) -> Self::IntoIter {
+                self.0.iter()
+            }
+        }
+        impl Serialize for Vec {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq(self)
+            }
+        }
+        assert_eq!(compared(Vec([1, 2])), compared(Vec([2, 1])));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_types, reason = "a user's type may have them")]
+    fn nested_options_survive_in_a_map_that_is_built_for_each_encoding() {
+        type Fresh = std::collections::HashMap<u8, Option<Option<u8>>>;
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        #[serde(into = "Fresh", from = "Fresh")]
+        struct Limits([Option<Option<u8>>; 16]);
+        impl From<Limits> for Fresh {
+            fn from(limits: Limits) -> Self {
+                (0..).zip(limits.0).collect()
+            }
+        }
+        impl From<Fresh> for Limits {
+            fn from(map: Fresh) -> Self {
+                Self(std::array::from_fn(|at| map[&(at as u8)]))
+            }
+        }
+        let limits = Limits(std::array::from_fn(|at| if at < 8 { None } else { Some(None) }));
+        assert_eq!(decode(&encode_intact(&limits).unwrap()), Ok(limits));
     }
 
     #[test]

@@ -89,8 +89,8 @@ impl Healing {
         let list = checked(members);
         let unlisted = id.is_none().then(|| ListError::Unlisted(name.clone()));
         let mistake = list.clone().err().or(unlisted);
-        let (founding, list) = (Bootstrap::WithAll, Arc::new(move || list.clone()));
-        Self { options, name, list, founding, cluster: None, backup: None, mistake }
+        let list = Arc::new(move || list.clone());
+        Self { options, name, list, founding: Bootstrap::WithAll, cluster: None, backup: None, mistake }
     }
 
     /// Reads the list with this function instead, a few times per second. So members can be added and removed without restarts. It runs on a

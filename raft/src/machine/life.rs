@@ -240,7 +240,7 @@ async fn raise_format_and_compare(calls: Arc<Calls>) {
         let ahead = Duration::from_millis(calendar_ms.saturating_sub(unix_ms(calls.clock.calendar_time())));
         if ahead > CALENDAR_AHEAD_MAX {
             tracing::warn!(
-                "the cluster's calendar is {} s ahead of this leader's clock, and stands still until that has caught up: check the clocks of all members",
+                "the cluster's calendar is {} s ahead of this leader's clock, and stands still until the clocks of a majority have caught up: check the clocks of all members",
                 ahead.as_secs()
             );
         }
@@ -280,10 +280,10 @@ impl Program for Service {
         // The seed alone may be that of an earlier start, if the caller has set it. This process would then get the answers
         // to the calls of that one.
         let process = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
-        let (state, disk, dir) =
-            (Arc::clone(&self.shared), Arc::clone(&environment.disk), options.data_dir.clone());
+        let shared = Arc::clone(&self.shared);
+        let dir = self.dir.clone();
         let open = move || {
-            let position = match PositionFile::open(disk.as_ref(), &dir) {
+            let position = match PositionFile::open(&*dir.disk, &dir.path) {
                 Ok(position) => Some(position),
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => None,
                 Err(source) => {
@@ -293,12 +293,12 @@ impl Program for Service {
                     });
                 }
             };
-            Ok(Replica::new(state, observer, position))
+            Ok(Replica::new(shared, observer, position).running_in(dir))
         };
         let raft = start_when_space_allows(options, environment.clone(), open).await?;
         if let Some(unix_ms) = wall_clock {
-            let (dir, worker) = (self.options.raft.data_dir.clone(), environment.blocking.worker("journal"));
-            raft.journal().keep_in(environment.disk, dir, worker, unix_ms());
+            let worker = environment.blocking.worker("journal");
+            raft.journal().keep_in(environment.disk, self.dir.path.clone(), worker, unix_ms());
         }
         let calls = Arc::new(Calls::new(
             raft,

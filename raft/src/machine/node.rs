@@ -153,7 +153,7 @@ impl<M: Machine> Node<M> {
     /// not arrive as it was sent, or the cluster is still at a [version](Machine::VERSION) that does not understand it.
     /// [`Unknown`](RequestError::Unknown): it may have been applied, or may still be. Read the state to find out.
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
-        let response = self.raw.call_checked(encode_intact(&command)).await?;
+        let response = self.raw.call_checked(encode_intact(&command).map_err(Reason::from)).await?;
         decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
     }
 
@@ -187,7 +187,8 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// See [`KeyError`]. While a member runs a release before 0.4.0, the call is not done, with [`Reason::Encoding`].
     pub async fn call_with_key(&self, key: &str, command: M::Command) -> Result<M::Response, KeyError> {
-        let response = self.raw.call_checked_with_key(key, encode_intact(&command)).await?;
+        let response =
+            self.raw.call_checked_with_key(key, encode_intact(&command).map_err(Reason::from)).await?;
         decode(&response).map_err(KeyError::NoResponse)
     }
 

@@ -85,19 +85,21 @@ impl RawNode {
     }
 
     /// In the log, a command that cannot be read would stop all members.
-    fn check(&self, command: &[u8]) -> Result<Vec<u8>, String> {
-        let read = self.calls().shared.versions.newest().read_command(command);
-        read.map(|_| command.to_vec()).map_err(|misfit| misfit.to_string())
+    fn check(&self, command: &[u8]) -> Result<Vec<u8>, Reason> {
+        match self.calls().shared.versions.newest().read_command(command) {
+            Ok(_) => Ok(command.to_vec()),
+            Err(misfit) => Err(Reason::Encoding(misfit.to_string())),
+        }
     }
 
     /// The same as [`call`](Self::call) for a command that is known to be readable, or the reason why it is not.
     pub(super) async fn call_checked(
         &self,
-        command: Result<Vec<u8>, String>,
+        command: Result<Vec<u8>, Reason>,
     ) -> Result<Vec<u8>, RequestError> {
         let sent = AtomicBool::new(false);
         let call = async {
-            let command = command.map_err(Reason::Encoding)?;
+            let command = command?;
             Self::call_any_version(self.life.running().await, &command, &sent).await
         };
         self.timed(&sent, pin!(call)).await
@@ -106,14 +108,14 @@ impl RawNode {
     pub(super) async fn call_checked_with_key(
         &self,
         key: &str,
-        command: Result<Vec<u8>, String>,
+        command: Result<Vec<u8>, Reason>,
     ) -> Result<Vec<u8>, KeyError> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(KeyError::Invalid);
         }
         let sent = AtomicBool::new(false);
         let call = async {
-            let command = command.map_err(Reason::Encoding)?;
+            let command = command?;
             keyed::call(self.life.running().await, key, &command, &sent).await
         };
         self.timed(&sent, pin!(call)).await?

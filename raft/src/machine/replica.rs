@@ -5,11 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::position::PositionFile;
+use super::recovery::MachineDir;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
 use super::versions::Instance;
 use super::wire::{Content, Reply, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
+use crate::datadir::HaltMarker;
+use crate::identity;
 use crate::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
 };
@@ -36,6 +39,8 @@ pub(super) struct Replica {
     observer: Option<Arc<dyn RawObserver>>,
     /// The file, and the entry that it had at the start.
     position: Option<(PositionFile, Option<LogId>)>,
+    /// The data directory of a member that runs; `None` in a recovery.
+    dir: Option<MachineDir>,
     /// The last entry in the log at the start.
     log_end: LogId,
     /// The state at the last snapshot, or `None` for the initial one, and the entries since. They undo a command that panics.
@@ -46,6 +51,11 @@ pub(super) struct Replica {
 /// An error that another program can resolve, and that says so.
 fn unsupported(context: String, why: String) -> StateMachineError {
     StateMachineError { context, source: io::Error::new(ErrorKind::Unsupported, why) }
+}
+
+fn store_marker(marker: &HaltMarker, dir: &MachineDir) -> io::Result<()> {
+    let identity = identity::load(&*dir.disk, &dir.path).map_err(io::Error::other)?;
+    marker.store(&*dir.disk, &dir.path, identity.map_or(0, |identity| identity.incarnation))
 }
 
 impl Replica {
@@ -63,8 +73,21 @@ impl Replica {
             }
         });
         shared.publish_deadline();
-        let (log_end, base, journal) = (LogId::ZERO, None, Vec::new());
-        Self { shared, hashes, observer, position, log_end, base, journal }
+        Self {
+            shared,
+            hashes,
+            observer,
+            position,
+            dir: None,
+            log_end: LogId::ZERO,
+            base: None,
+            journal: Vec::new(),
+        }
+    }
+
+    /// Makes it the replica of the member that runs in `dir`.
+    pub(super) fn running_in(self, dir: MachineDir) -> Self {
+        Self { dir: Some(dir), ..self }
     }
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<Reply, StateMachineError> {
@@ -135,14 +158,28 @@ impl Replica {
                 comparison.take_sample(entry.index, &self.shared.live().state.machine);
             }
             Effect::Verdict { sample, digest } if comparison.differs(sample, digest) => {
-                let advice = "the type breaks a rule of `Machine`, or was changed without a new `Machine::VERSION`; correct \
-                              it, and replace this member by an empty one";
-                let context = format!("this member's state at {sample} differs from that of a quorum");
-                return Err(unsupported(context, advice.to_owned()));
+                return Err(self.halt(sample));
             }
             _ => {}
         }
         Ok(())
+    }
+
+    /// Keeps this member stopped, because its state at `sample` is wrong. Its snapshots may have that state. If it started again, it
+    /// could become the leader, and send one of them to an empty member.
+    fn halt(&self, sample: Index) -> StateMachineError {
+        let marker = HaltMarker::for_good(format!(
+            "this member's state at {sample} differs from that of a quorum. The type breaks a rule of `Machine`, or was changed \
+             without a new `Machine::VERSION`: correct it, and replace this member by an empty one"
+        ));
+        let context = "comparing the states".to_owned();
+        if let Some(dir) = &self.dir
+            && !crate::mutant!("machine-verdict-forgotten")
+            && let Err(error) = store_marker(&marker, dir)
+        {
+            return unsupported(context, format!("{}. Do not start it again: {error}", marker.reason));
+        }
+        unsupported(context, marker.reason)
     }
 
     fn observe(&self, effect: &Effect) {

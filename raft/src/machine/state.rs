@@ -13,10 +13,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Context;
-use super::encoding::{UnknownFields, needs_format_4};
+use super::encoding::{UnknownFields, ValueError, needs_format_4};
 use super::keys::{KeyedCall, KeyedReply, Keys};
 use super::sessions::Sessions;
-use super::versions::{ApplyError, Instance, Response, Versions};
+use super::versions::{Instance, NotApplied, Versions};
 use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, pack, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
@@ -104,7 +104,7 @@ pub(super) enum Fault {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
     #[error("the type cannot read the state that it writes ({0}); correct its `Serialize` or `Deserialize`")]
-    ByType(String),
+    ByType(ValueError),
     #[error("the state has {0}, which raftkv 0.3.0 would lose; update all members")]
     ByOldRelease(String),
 }
@@ -207,6 +207,7 @@ impl State {
                 return Ok((Reply::Nothing, self.fire(versions, index, version, mode)?));
             }
             Content::Keyed(call) => return self.call_with_key(versions, index, entry, &call, mode),
+            Content::Noop => return Ok((Reply::Nothing, Effect::None)),
             Content::Sample => return Ok((Reply::Nothing, Effect::Sample)),
             Content::Verdict { sample, digest } => {
                 return Ok((Reply::Nothing, Effect::Verdict { sample, digest }));
@@ -329,11 +330,10 @@ impl State {
         let response = match self.machine.apply_in_format(&command, unknown, &applied.context(), self.format)
         {
             Ok(response) => response,
-            Err(ApplyError::BadResponse(error)) => Response { bytes: Err(error), digest: None },
-            Err(ApplyError::Misfit(misfit)) => {
+            Err(NotApplied::Misfit(misfit)) => {
                 return Err(Fault::Unsupported(format!("{misfit}; {NEEDS_VERSION}")));
             }
-            Err(ApplyError::Panicked(panic)) => return Err(Fault::Panicked(panic)),
+            Err(NotApplied::Panicked(panic)) => return Err(Fault::Panicked(panic)),
         };
         match response.digest {
             Some(digest) => self.add_to_hash(index, &digest.to_le_bytes()),
@@ -341,7 +341,7 @@ impl State {
         }
         let (response, reply) = match response.bytes.map(Bytes::from) {
             Ok(bytes) => (bytes.clone(), Reply::Done(bytes)),
-            Err(error) => (Bytes::new(), Reply::BadResponse(error)),
+            Err(error) => (Bytes::new(), Reply::BadResponse(error.into())),
         };
         self.forget_spent();
         Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
@@ -387,7 +387,7 @@ impl State {
     /// Encodes a snapshot. Fails with [`Unreadable`] if no start could decode it.
     pub(super) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let out = &mut BufWriter::new(out);
-        let version = self.version().filter(|_| !crate::mutant!("machine-snap-version")).unwrap_or(1);
+        let version = if crate::mutant!("machine-snap-version") { 1 } else { self.version().unwrap_or(1) };
         out.write_all(&[MAP | (2 + 2 * self.format)])?;
         if self.format >= 2 {
             write_pair(out, "format", &self.format)?;

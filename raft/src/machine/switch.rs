@@ -34,7 +34,8 @@ pub(super) async fn switch_when_ready(calls: Arc<Calls>) {
     let mut logged = String::new();
     while calls.shared.version() != Some(newest) && !calls.has_stopped() {
         let is_leader = calls.raft.leadership().borrow().established;
-        if let Some(from) = calls.shared.version().filter(|_| is_leader)
+        if is_leader
+            && let Some(from) = calls.shared.version()
             && let Err(why) = try_switch(&calls, from).await
             && why != logged
         {
@@ -61,7 +62,7 @@ async fn try_switch(calls: &Arc<Calls>, from: u32) -> Result<(), String> {
         return Err(obstacles.join("; "));
     }
     // The new version may rely on the calendar time, unless a member runs it on a release without that: then it cannot use it.
-    match format::ask(calls).await {
+    match format::try_raise(calls).await {
         Ok(()) | Err(Obstacle::OldRelease(_)) => {}
         Err(obstacle) => return Err(obstacle.to_string()),
     }

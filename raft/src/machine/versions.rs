@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoding::{
-    Misfit, Purpose, UnknownFields, decode, decode_whole, difference, digest, encode, encode_compatibly,
-    encode_intact, encode_plain, parse,
+    Misfit, UnknownFields, ValueError, decode, decode_whole, difference, digest, digest_encoded,
+    encode_compatibly, encode_extended, encode_intact, encode_plain, parse,
 };
 use super::keys::KeyLimits;
 use super::wire::FORMAT_4;
@@ -40,7 +40,7 @@ impl<M: Machine> Previous<M> {
         const { assert!(Old::VERSION < M::VERSION, "`VERSION` must be higher than that of the previous type") };
         let conversion = Conversion {
             state: Box::new(move |old| Instance(Box::new(state(old.into_machine())))),
-            response: Box::new(move |old| encode_intact(&response(decode(old)?))),
+            response: Box::new(move |old| Ok(encode_intact(&response(decode(old)?))?)),
         };
         Self { versions: Versions::of::<Old>(), conversion, next: PhantomData }
     }
@@ -60,7 +60,7 @@ pub struct Version {
     initial: fn() -> Instance,
     load: fn(&[u8], UnknownFields) -> Result<Instance, Misfit>,
     reencode_command: fn(&[u8], UnknownFields) -> Result<Vec<u8>, Misfit>,
-    digest_command: fn(&[u8]) -> Result<u64, String>,
+    digest_command: fn(&[u8]) -> Result<u64, ValueError>,
     /// From the version before; `None` for the oldest.
     conversion: Option<Conversion>,
 }
@@ -92,6 +92,11 @@ impl Version {
     /// This version does not understand all of it.
     pub fn read_command(&self, command: &[u8]) -> Result<Vec<u8>, Misfit> {
         (self.reencode_command)(command, UnknownFields::Refuse)
+    }
+
+    /// A number that is the same for equal commands of this version.
+    pub(super) fn fingerprint(&self, command: &[u8]) -> Result<u64, ValueError> {
+        (self.digest_command)(command)
     }
 }
 
@@ -127,9 +132,12 @@ impl Versions {
                     UnknownFields::Refuse => decode_whole(command, unknown)?,
                     UnknownFields::Warn => decode(command).map_err(Misfit::Unreadable)?,
                 };
-                encode_compatibly(&command).map(|(bytes, _)| bytes).map_err(Misfit::Unreadable)
+                match encode_compatibly(&command) {
+                    Ok(encoded) => Ok(encoded.bytes),
+                    Err(error) => Err(Misfit::Unreadable(error.into())),
+                }
             },
-            digest_command: |command| digest(&decode::<M::Command>(command)?, Purpose::Comparison),
+            digest_command: digest_encoded::<M::Command>,
             conversion,
         };
         let lifetime_ms = u64::try_from(M::KEY_LIFETIME.as_millis()).unwrap_or(u64::MAX);
@@ -195,11 +203,6 @@ impl Versions {
         conversions.try_fold(response.to_vec(), |response, conversion| (conversion.response)(&response))
     }
 
-    /// A number that is the same for equal commands of this version.
-    pub(super) fn fingerprint(&self, version: u32, command: &[u8]) -> Result<u64, String> {
-        (self.get(version)?.digest_command)(command)
-    }
-
     /// Translates a command of the newest version for version `to`. Nothing is lost if the result reads as the same command
     /// again, so a new field may be left out only while it has its default value. Bytes after the command are kept.
     ///
@@ -211,7 +214,7 @@ impl Versions {
         };
         let mut old = read(self.get(to)?, command)?;
         let again = read(&self.newest, &old)?;
-        let is_same = (self.newest.digest_command)(command)? == (self.newest.digest_command)(&again)?;
+        let is_same = self.newest.fingerprint(command)? == self.newest.fingerprint(&again)?;
         if !is_same && !crate::mutant!("machine-field-dropped") {
             let field = difference(command, &again).unwrap_or_default();
             return Err(format!("it would lose {}", if field.is_empty() { "its value" } else { &field }));
@@ -233,20 +236,29 @@ pub enum ApplyError {
     BadResponse(String),
 }
 
+/// The cases of [`ApplyError`] in which `apply` has returned no response.
+pub(super) enum NotApplied {
+    Misfit(Misfit),
+    Panicked(String),
+}
+
 /// An encoded response.
 pub(super) struct Response {
     /// The error says why it would not arrive intact.
-    pub(super) bytes: Result<Vec<u8>, String>,
+    pub(super) bytes: Result<Vec<u8>, ValueError>,
     /// What members compare from format 4 on. Before that, they compare the bytes.
     pub(super) digest: Option<u64>,
 }
 
 impl Response {
-    fn of<T: Serialize + DeserializeOwned>(response: &T, format: u8) -> Result<Self, String> {
+    fn of<T: Serialize + DeserializeOwned>(response: &T, format: u8) -> Result<Self, ValueError> {
         if format < FORMAT_4 {
             return Ok(Self { bytes: encode_plain(response), digest: None });
         }
-        Ok(Self { bytes: encode_intact(response), digest: Some(digest(response, Purpose::Comparison)?) })
+        let encoded = encode_compatibly(response)?;
+        let digest = Some(encoded.digests.comparison);
+        // Every member checks this, because each may have to answer a repetition of the call.
+        Ok(Self { bytes: encoded.intact(response), digest })
     }
 }
 
@@ -258,16 +270,16 @@ trait AnyMachine: Any + Send + Sync {
     fn duplicate(&self) -> Instance;
     fn deadline(&self) -> Option<Duration>;
     fn fire(&mut self, context: &Context);
-    fn encode(&self) -> Result<Vec<u8>, String>;
-    fn encode_intact(&self) -> Result<Vec<u8>, String>;
-    fn digest(&self) -> Result<u64, String>;
+    fn encode(&self) -> Result<Vec<u8>, ValueError>;
+    fn encode_intact(&self) -> Result<Vec<u8>, ValueError>;
+    fn digest(&self) -> Result<u64, ValueError>;
     fn run(
         &mut self,
         command: &[u8],
         unknown: UnknownFields,
         context: &Context,
         format: u8,
-    ) -> Result<Response, ApplyError>;
+    ) -> Result<Response, NotApplied>;
 }
 
 impl<M: Machine> AnyMachine for M {
@@ -287,16 +299,16 @@ impl<M: Machine> AnyMachine for M {
         self.on_deadline(context);
     }
 
-    fn encode(&self) -> Result<Vec<u8>, String> {
-        encode(self)
+    fn encode(&self) -> Result<Vec<u8>, ValueError> {
+        Ok(encode_extended(self)?.bytes)
     }
 
-    fn encode_intact(&self) -> Result<Vec<u8>, String> {
+    fn encode_intact(&self) -> Result<Vec<u8>, ValueError> {
         encode_intact(self)
     }
 
-    fn digest(&self) -> Result<u64, String> {
-        digest(self, Purpose::Comparison)
+    fn digest(&self) -> Result<u64, ValueError> {
+        digest(self)
     }
 
     fn run(
@@ -305,10 +317,13 @@ impl<M: Machine> AnyMachine for M {
         unknown: UnknownFields,
         context: &Context,
         format: u8,
-    ) -> Result<Response, ApplyError> {
-        let command = decode_whole(command, unknown).map_err(ApplyError::Misfit)?;
-        let response = catch(|| self.apply(command, context)).map_err(ApplyError::Panicked)?;
-        catch_serde(|| Response::of(&response, format)).map_err(ApplyError::BadResponse)
+    ) -> Result<Response, NotApplied> {
+        let command = decode_whole(command, unknown).map_err(NotApplied::Misfit)?;
+        let response = catch(|| self.apply(command, context)).map_err(NotApplied::Panicked)?;
+        match catch_serde(|| Response::of(&response, format)) {
+            Ok(response) => Ok(response),
+            Err(error) => Ok(Response { bytes: Err(error), digest: None }),
+        }
     }
 }
 
@@ -348,21 +363,21 @@ impl Instance {
     /// # Errors
     /// The type refuses, or `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> Result<(), rmp_serde::encode::Error> {
-        let bytes = self.0.encode().map_err(rmp_serde::encode::Error::Syntax)?;
+        let bytes = self.0.encode().map_err(|error| rmp_serde::encode::Error::Syntax(error.into()))?;
         out.write_all(&bytes).map_err(|error| rmp_serde::encode::Error::Syntax(error.to_string()))
     }
 
-    pub(super) fn encode(&self) -> Result<Vec<u8>, String> {
+    pub(super) fn encode(&self) -> Result<Vec<u8>, ValueError> {
         self.0.encode()
     }
 
     /// Encodes the state, and makes sure that its type reads the same one again.
-    pub(super) fn encode_intact(&self) -> Result<Vec<u8>, String> {
+    pub(super) fn encode_intact(&self) -> Result<Vec<u8>, ValueError> {
         catch_serde(|| self.0.encode_intact())
     }
 
     /// A number that is the same for equal states.
-    pub(super) fn digest(&self) -> Result<u64, String> {
+    pub(super) fn digest(&self) -> Result<u64, ValueError> {
         catch_serde(|| self.0.digest())
     }
 
@@ -376,7 +391,11 @@ impl Instance {
         unknown: UnknownFields,
         context: &Context,
     ) -> Result<Vec<u8>, ApplyError> {
-        self.0.run(command, unknown, context, FORMAT_4)?.bytes.map_err(ApplyError::BadResponse)
+        match self.0.run(command, unknown, context, FORMAT_4) {
+            Ok(response) => response.bytes.map_err(|error| ApplyError::BadResponse(error.into())),
+            Err(NotApplied::Misfit(misfit)) => Err(ApplyError::Misfit(misfit)),
+            Err(NotApplied::Panicked(panic)) => Err(ApplyError::Panicked(panic)),
+        }
     }
 
     /// The same for a state of any format.
@@ -386,7 +405,7 @@ impl Instance {
         unknown: UnknownFields,
         context: &Context,
         format: u8,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<Response, NotApplied> {
         self.0.run(command, unknown, context, format)
     }
 
@@ -410,8 +429,8 @@ impl Instance {
 }
 
 /// Runs the user's `Serialize` or `Deserialize`.
-fn catch_serde<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch(run).map_err(|panic| format!("its code panicked: {panic}"))?
+fn catch_serde<T>(run: impl FnOnce() -> Result<T, ValueError>) -> Result<T, ValueError> {
+    catch(run).map_err(ValueError::Panicked)?
 }
 
 /// Runs the user's code. The error is the message of its panic.

@@ -46,6 +46,8 @@ pub(super) enum Request<'a> {
     /// Append this call to the log, and answer when it is applied.
     #[serde(borrow)]
     AppendKeyed(KeyedCall<'a>),
+    /// Answer with the calendar time of this member's clock, in milliseconds since 1970.
+    Calendar,
 }
 
 impl<'a> Request<'a> {
@@ -130,6 +132,8 @@ pub(super) enum Content<'a> {
     /// A call with an idempotency key.
     #[serde(borrow)]
     Keyed(KeyedCall<'a>),
+    /// Nothing. Like every entry in format 4, it raises the format of the state.
+    Noop,
 }
 
 impl<'a> Content<'a> {
@@ -216,9 +220,11 @@ mod tests {
 
     #[test]
     fn the_requests_replies_and_entries_do_not_change() {
-        check_before("machine-2-requests", &["Format", "Digest", "AppendKeyed"], |request: Request<'_>| {
-            pack(&request).unwrap()
-        });
+        check_before(
+            "machine-2-requests",
+            &["Format", "Digest", "AppendKeyed", "Calendar"],
+            |request: Request<'_>| pack(&request).unwrap(),
+        );
         check::<Request<'_>>("machine-4-requests");
         check::<crate::machine::keys::KeyedReply>("machine-4-replies");
         check_with("machine-4-entries", |(time_ms, calendar_ms, content)| {

@@ -287,5 +287,33 @@ async fn a_member_stops_for_another_state_but_not_for_another_order_in_a_map() {
     let (at, reason) = stopped.expect("the difference is not noticed");
     assert!(reason.to_string().contains("this member's state at"), "{reason}");
     assert_eq!(nodes[at].read_local(|_, shelf| shelf.shapes[1].clone()), Shape::Unsigned(1, 0, 0, 0));
-    nodes[(at + 1) % 3].call(Command::Keep(Shape::UnitVariant)).await.unwrap();
+    let healthy = &nodes[(at + 1) % 3];
+    healthy.call(Command::Keep(Shape::UnitVariant)).await.unwrap();
+
+    let refusal = start(at as u64 + 1).await.err().expect("it runs again with its wrong state").to_string();
+    assert!(refusal.contains("differs from that of a quorum"), "{refusal}");
+}
+
+#[tokio::test]
+#[ignore = "ci tier"]
+async fn an_idle_cluster_compares_once_while_a_member_is_down() {
+    let cluster = Cluster::new();
+    let nodes = cluster.start_all().await;
+    nodes[2].shutdown().await;
+    nodes[0].call("word".to_owned()).await.unwrap();
+    let last_entry = || nodes[0].read_local(|last, _| last);
+    let next_entry = async || {
+        let before = last_entry();
+        while last_entry() == before {
+            sleep(&RealClock, Duration::from_millis(50)).await;
+        }
+    };
+    nodes[0].read(|_| ()).await.unwrap();
+    next_entry().await;
+    let waited = raft::clock::timeout(&RealClock, Duration::from_secs(12), next_entry()).await;
+    assert!(waited.is_err(), "the states are compared again, although nothing has changed");
+
+    let _returned = cluster.start(3).await;
+    let waited = raft::clock::timeout(&RealClock, Duration::from_secs(60), next_entry()).await;
+    waited.expect("the member that has returned is not compared");
 }

@@ -6,7 +6,9 @@
 //! 1. It appends a [`Content::Sample`]. Each member that applies it keeps a clone of its state.
 //! 2. It asks each member for the digest of that clone, which the member computes beside its other work.
 //! 3. If a quorum has one digest and a member has another, it appends a [`Content::Verdict`]. That member stops there, and keeps its
-//!    files. Without such a quorum nobody can tell which state is right, so the leader only reports the difference.
+//!    files. A halt marker keeps it stopped. Without such a quorum nobody can tell which state is right, so the leader only reports the difference.
+//!
+//! A member that has missed a comparison is compared when it answers again.
 //!
 //! Digests are not part of the replicated state. Otherwise a program that applies an old log with a corrected type would differ for ever.
 
@@ -16,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Calls;
-use super::survey::{Survey, survey};
+use super::survey::{Survey, survey, version_of};
 use crate::blocking::run_on;
 use crate::clock::sleep;
 use crate::core::{Configuration, Index, NodeId};
@@ -39,7 +41,8 @@ fn pause(comparison: &Comparison) -> Duration {
 /// The digest of this member's sample at `index`; `None` if it has no such sample.
 pub(super) async fn digest(calls: &Calls, index: Index) -> Option<u32> {
     calls.catch_up().await.ok()?;
-    let (shared, clock) = (Arc::clone(&calls.shared), Arc::clone(&calls.clock));
+    let shared = Arc::clone(&calls.shared);
+    let clock = Arc::clone(&calls.clock);
     let compute = move || {
         let is_wanted =
             |(at, sample): &mut (Index, Sample)| *at == index && matches!(sample, Sample::State(_));
@@ -62,12 +65,17 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<u32> {
 /// On a leader that writes format 4: compares the states until the future is dropped.
 pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
     let comparison = &calls.shared.comparison;
-    // The hash of the history at which all members had the same state. A new cluster has nothing to compare.
+    // The hash of the history at which the members had the same state. A new cluster has nothing to compare.
     let mut agreed_hash = 0;
+    // Those that have missed that comparison.
+    let mut missing = Vec::new();
     loop {
         sleep(&*calls.clock, pause(comparison)).await;
         let hash = calls.shared.live().state.hash;
-        if hash == agreed_hash || calls.append(Content::Sample).await.is_err() {
+        if hash == agreed_hash && !is_any_back(calls, &missing).await {
+            continue;
+        }
+        if calls.append(Content::Sample).await.is_err() {
             continue;
         }
         let Some(index) = comparison.sample().as_ref().map(|(index, _)| *index) else { continue };
@@ -75,8 +83,15 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
         let finding = judge(&digests, &calls.raft.membership().borrow().configuration);
         comparison.states_differ.store(finding != Finding::NoDifference, Ordering::Relaxed);
         match finding {
-            Finding::NoDifference if digests.values().all(Option::is_some) => agreed_hash = hash,
-            Finding::NoDifference => {}
+            Finding::NoDifference => {
+                agreed_hash = hash;
+                missing.clear();
+                for (member, digest) in digests {
+                    if digest.is_none() {
+                        missing.push(member);
+                    }
+                }
+            }
             Finding::Minority { members, of_quorum } => {
                 let members: Vec<u64> = members.iter().map(|member| member.0).collect();
                 tracing::error!(%index, ?members, "the state of these members differs from a quorum's: they stop");
@@ -90,6 +105,15 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
             ),
         }
     }
+}
+
+async fn is_any_back(calls: &Calls, missing: &[NodeId]) -> bool {
+    for member in missing {
+        if version_of(calls, *member, calls.timeout / 4).await.is_some() {
+            return true;
+        }
+    }
+    false
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -1,25 +1,24 @@
 //! Decides when the leader begins to write format 4, which members on release 0.3.0 cannot read (`docs/adr/0035`).
 //!
-//! While the state has an older format, each leader asks every member, learners included, whether it reads format 4. When all do, it
-//! writes its entries in that format. The first such entry raises the format of the state, so later leaders need not ask.
+//! That cannot be undone, so it needs the word of every member, learners included. They give it in one of two ways:
 //!
-//! In a new cluster, the first command waits for the answers, so that it has the calendar time. Silent members do not hold it up: the
-//! cluster must work with a majority, and they have no data to lose.
+//! - All founders have run 0.4.0 or later when they formed the cluster. Its record shows that, so it has format 4 from its first entry.
+//! - In any other cluster, the leader asks all members until all say that they read format 4. It then writes an entry in that format,
+//!   which raises the format of the state.
+//!
+//! Until then, the leader writes the older formats, and refuses only what those cannot carry. Afterwards it adds no member of an older release.
 
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::Calls;
-use super::survey::{SURVEY_PAUSE, Survey, survey};
-use crate::clock::{sleep, unix_ms};
-use crate::core::{NodeId, Reason, Term};
+use super::survey::{SURVEY_PAUSE, survey};
+use super::{Calls, calendar};
+use crate::clock::sleep;
+use crate::core::{NodeId, Reason};
+use crate::identity::is_from_0_4;
 use crate::machine::encoding::needs_format_4;
 use crate::machine::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
-
-/// How long a silent member holds up the first command of a new cluster, unless the others are slower.
-const FIRST_WAIT: Duration = Duration::from_millis(100);
 
 /// Why the leader writes an older format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,97 +27,102 @@ pub(in crate::machine) enum Obstacle {
     OldRelease(NodeId),
     #[error("member {} does not answer: start it, or remove it", .0.0)]
     Silent(NodeId),
-    #[error("the members are being changed")]
+    #[error("the members or the leader are being changed")]
     ChangeInProgress,
 }
 
-/// The result of the last survey, and the term in which this member has made it.
+/// What this leader has found when it last asked the members; `None` before that.
 #[derive(Default)]
-pub(super) struct LastSurvey(Mutex<Option<(Term, Result<(), Obstacle>)>>);
+pub(super) struct LastObstacle(Mutex<Option<Obstacle>>);
 
-/// Whether this leader may write format 4; `None` if it has not asked yet.
-fn permission(calls: &Calls) -> Option<Result<(), Obstacle>> {
-    if calls.shared.format() >= FORMAT_4 {
-        return Some(Ok(()));
+impl LastObstacle {
+    fn lock(&self) -> MutexGuard<'_, Option<Obstacle>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    let (term, result) = (*calls.format_survey.0.lock().unwrap_or_else(PoisonError::into_inner))?;
-    (term == calls.term()).then_some(result)
+}
+
+fn has_format_4(calls: &Calls) -> bool {
+    calls.raft.context.is_formed_by_0_4 || calls.shared.format() >= FORMAT_4
 }
 
 /// On the leader: encodes an entry in the newest format that all members read, and stamps it with the time.
-pub(super) fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason> {
-    let time_ms = calls.stamp_time();
-    let permission = permission(calls);
-    if permission == Some(Ok(())) {
-        return pack_format_4(time_ms, unix_ms(calls.clock.calendar_time()), content);
+pub(super) async fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, Reason> {
+    if has_format_4(calls) {
+        let calendar_ms = calendar::now_ms(calls).await?;
+        return pack_format_4(calls.stamp_time(), calendar_ms, content);
     }
-    let refuse = |what: &str| match permission {
-        Some(Err(obstacle)) => {
+    let refuse = |what: &str| match *calls.format_obstacle.lock() {
+        // The caller tries again.
+        None | Some(Obstacle::ChangeInProgress) => Reason::NotEstablished,
+        Some(obstacle) => {
             Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
         }
-        // The caller tries again.
-        _ => Reason::NotEstablished,
     };
-    if permission.is_none() && calls.shared.version().is_none() {
-        return Err(Reason::NotEstablished);
-    }
-    if let Some(part) = content.command().and_then(|(_, command)| needs_format_4(command)) {
+    if let Some((_, command)) = content.command()
+        && let Some(part) = needs_format_4(command)
+    {
         return Err(refuse(&part));
     }
     match content {
-        Content::Body(body) => pack_entry(time_ms, body),
-        Content::Timer { version } => pack_timer(time_ms, *version),
+        Content::Body(body) => pack_entry(calls.stamp_time(), body),
+        Content::Timer { version } => pack_timer(calls.stamp_time(), *version),
         Content::Keyed(_) => Err(refuse("an idempotency key")),
-        Content::Sample | Content::Verdict { .. } => Err(refuse("comparing the states")),
+        Content::Sample | Content::Verdict { .. } | Content::Noop => Err(refuse("this entry")),
     }
 }
 
-/// The first command of a new cluster waits for this survey. So there it ends soon, if a majority has answered.
-async fn survey_formats(calls: &Arc<Calls>) -> Survey {
-    let wait_max = calls.timeout / 4;
-    let is_new = calls.shared.version().is_none();
-    let mut wait = if is_new { FIRST_WAIT.min(wait_max) } else { wait_max };
-    loop {
-        let formats = survey(calls, wait, || Request::Format).await;
-        let has_majority = formats.values().flatten().count() > formats.len() / 2;
-        if has_majority || wait >= wait_max {
-            return formats;
-        }
-        wait = wait_max.min(2 * wait);
-    }
-}
-
-/// On the leader: asks the members once, unless it may write format 4 already.
-pub(in crate::machine) async fn ask(calls: &Arc<Calls>) -> Result<(), Obstacle> {
-    if permission(calls) == Some(Ok(())) {
+/// On the leader: refuses a new member that would stop at the first entry.
+pub(super) async fn check_new_member(calls: &Calls, id: NodeId, address: &str) -> Result<(), Reason> {
+    if !has_format_4(calls) || calls.raft.membership().borrow().configuration.contains(id) {
         return Ok(());
     }
-    let term = calls.term();
-    let is_committed = calls.raft.membership().borrow().committed;
-    let formats = survey_formats(calls).await;
-    let old = formats.iter().find(|(_, format)| format.is_some_and(|format| format < FORMAT_4.into()));
-    let silent = formats.iter().find(|(_, format)| format.is_none());
-    let result = match (old, silent) {
-        (Some((member, _)), _) => Err(Obstacle::OldRelease(*member)),
-        _ if calls.shared.version().is_none() => Ok(()),
-        (None, Some((member, _))) => Err(Obstacle::Silent(*member)),
-        // The removal of an old member could still be rolled back.
-        (None, None) if !is_committed => Err(Obstacle::ChangeInProgress),
-        (None, None) => Ok(()),
-    };
-    let mut last = calls.format_survey.0.lock().unwrap_or_else(PoisonError::into_inner);
-    // Of two surveys at once, the one that has succeeded counts.
-    if *last != Some((term, Ok(()))) {
-        *last = Some((term, result));
+    let found = calls.raft.probe_member(id, address).await?;
+    if is_from_0_4(found.incarnation) || crate::mutant!("machine-old-member-added") {
+        return Ok(());
     }
-    result
+    let reason =
+        "it was started with a release of raftkv before 0.4.0: update it, and empty its data directory";
+    Err(Reason::NotReady { id, address: address.to_owned(), reason: reason.to_owned() })
 }
 
-/// On a leader whose state is current: asks the members until all read format 4.
+/// On the leader: asks the members once, and begins format 4 if all read it.
+pub(in crate::machine) async fn try_raise(calls: &Arc<Calls>) -> Result<(), Obstacle> {
+    if has_format_4(calls) {
+        return Ok(());
+    }
+    let asked = calls.raft.membership().borrow().clone();
+    let mut silent = None;
+    for (member, format) in survey(calls, calls.timeout / 4, || Request::Format).await {
+        match format {
+            Some(format) if format < FORMAT_4.into() => return Err(Obstacle::OldRelease(member)),
+            Some(_) => {}
+            None => silent = Some(member),
+        }
+    }
+    if let Some(member) = silent
+        && !crate::mutant!("machine-format-early")
+    {
+        return Err(Obstacle::Silent(member));
+    }
+    let Ok(calendar_ms) = calendar::now_ms(calls).await else { return Err(Obstacle::ChangeInProgress) };
+    // The removal of an old member could still be rolled back, and one that was added meanwhile has not been asked.
+    if !asked.committed || calls.raft.membership().borrow().index != asked.index {
+        return Err(Obstacle::ChangeInProgress);
+    }
+    let raise =
+        async { calls.raft.propose(pack_format_4(calls.stamp_time(), calendar_ms, &Content::Noop)?).await };
+    match raise.await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(Obstacle::ChangeInProgress),
+    }
+}
+
+/// On a leader whose state is current: asks the members until the cluster has format 4.
 pub(in crate::machine) async fn raise(calls: &Arc<Calls>) {
-    let mut logged = None;
-    while let Err(obstacle) = ask(calls).await {
-        if logged.replace(obstacle) != Some(obstacle) {
+    *calls.format_obstacle.lock() = None;
+    while let Err(obstacle) = try_raise(calls).await {
+        let before = calls.format_obstacle.lock().replace(obstacle);
+        if before != Some(obstacle) {
             tracing::warn!("the cluster keeps the format of raftkv 0.3.0, because {obstacle}");
         }
         sleep(&*calls.clock, SURVEY_PAUSE).await;

@@ -38,8 +38,9 @@ pub(in crate::machine) async fn survey(
 ) -> Survey {
     let members = calls.raft.membership().borrow().configuration.members();
     let ask = |member| {
-        let (calls, question) = (Arc::clone(calls), question());
-        (member, tokio::spawn(async move { ask_number(&calls, member, within, question).await }))
+        let calls = Arc::clone(calls);
+        let question = question();
+        (member, crate::internal::spawn(async move { ask_number(&calls, member, within, question).await }))
     };
     let mut survey = Survey::new();
     for (member, answer) in members.into_iter().map(ask).collect::<Vec<_>>() {

@@ -1,70 +1,98 @@
-//! Walks through a value as serde shows it, and computes a digest that does not depend on the order of a map's entries.
+//! Walks through a value as serde shows it, and computes digests that do not depend on the order of a map's entries.
 //!
-//! A user's type need not implement `PartialEq`, and its encoding loses information, so this is how two values are compared. The
-//! digest for [`Purpose::Comparison`] is part of format 4.
+//! A user's type need not implement `PartialEq`, and its encoding loses information, so this is how two values are compared. The same
+//! walk finds [nested options](super::nested_options), and builds the tree from which a value with them is encoded.
 
 use std::any::type_name;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, LinkedList, VecDeque};
+use std::sync::LazyLock;
 
+use rmpv::{Value, ValueRef};
 use serde::ser::{self, Serialize, Serializer};
 
+use super::nested_options::SOME;
 use super::path::{PathError, key_name};
 use crate::core::SplitMix64;
 
-/// What two values with the same digest have in common.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::machine) enum Purpose {
-    /// One is the other after encoding and decoding. The names of types and the widths of numbers count, because only they tell the
-    /// variants of an untagged enum apart. The order in sequences does not: decoding keeps it, unless the type has none.
-    RoundTrip,
-    /// Two members, whose programs may name their types differently, have the same value.
-    Comparison,
+/// The two digests of a value.
+#[derive(Clone, Copy, Default)]
+pub(in crate::machine) struct Digests {
+    /// Is the same for a value before encoding and after decoding. The names of types and the widths of numbers count, because only they
+    /// tell the variants of an untagged enum apart. The order in sequences does not: decoding keeps it, unless the type has none.
+    pub(super) round_trip: u64,
+    /// Is the same on two members, whose programs may name their types differently. It is part of format 4.
+    pub(in crate::machine) comparison: u64,
 }
 
-/// A `None` or `()` directly inside of `Some`. MessagePack writes it as a plain nil.
-pub(super) struct NilInSome {
-    /// How many nils come before it in the encoding.
-    pub(super) nils_before: u64,
-    /// 1 for `Some(None)`, 2 for `Some(Some(None))`.
-    pub(super) somes: u8,
+impl Digests {
+    const fn both(digest: u64) -> Self {
+        Self { round_trip: digest, comparison: digest }
+    }
+
+    fn followed_by(self, next: Self) -> Self {
+        Self {
+            round_trip: mix(self.round_trip, next.round_trip),
+            comparison: mix(self.comparison, next.comparison),
+        }
+    }
+
+    /// Tells this value from an equal one of another type, but only in a round trip.
+    fn with_type(self, type_digest: u64) -> Self {
+        Self { round_trip: mix(self.round_trip, type_digest), ..self }
+    }
 }
 
 /// What a walk has found.
 pub(super) struct Summary {
-    pub(super) digest: u64,
-    pub(super) nils_in_some: Vec<NilInSome>,
+    pub(super) digests: Digests,
+    /// Whether a `None` or `()` is directly inside of `Some`.
+    pub(super) has_nested_options: bool,
 }
 
 /// Fails if the value's `Serialize` does.
-pub(super) fn summarize<T: Serialize>(value: &T, purpose: Purpose) -> Result<Summary, PathError> {
-    let mut walk = Walk::new(purpose, Search::Off);
+pub(super) fn summarize<T: Serialize>(value: &T) -> Result<Summary, PathError> {
+    let mut walk = Walk::new(Job::OnlyDigests);
     match value.serialize(&mut walk) {
-        Ok(digest) => Ok(Summary { digest, nils_in_some: walk.nils_in_some }),
+        Ok(digests) => Ok(Summary { digests, has_nested_options: walk.has_nested_options }),
         // Only a search knows the names of keys.
         Err(error) => {
-            let mut search = Walk::new(purpose, Search::Collect(BTreeSet::new()));
+            let mut search = Walk::new(Job::Collect(BTreeSet::new()));
             Err(value.serialize(&mut search).err().unwrap_or(error))
         }
     }
 }
 
-/// The [place](PathError::place) of the first part of `original` that `decoded` lacks.
-pub(super) fn place_of_change<T: Serialize>(original: &T, decoded: &T) -> String {
-    let mut walk = Walk::new(Purpose::RoundTrip, Search::Collect(BTreeSet::new()));
-    let outcome = decoded.serialize(&mut walk).and_then(|_| {
-        if let Search::Collect(parts) = &mut walk.search {
-            walk.search = Search::FailUnlessIn(std::mem::take(parts));
-        }
-        original.serialize(&mut walk)
-    });
-    outcome.err().map(|error| error.place()).unwrap_or_default()
+/// The tree that `rmp_serde` would write, but with nested options.
+///
+/// It must come from a single walk: a type that builds a `HashMap` to be serialized shows another order each time.
+pub(super) fn to_tree<T: Serialize>(value: &T) -> Result<Value, PathError> {
+    let mut walk = Walk::new(Job::BuildTree(Vec::new()));
+    value.serialize(&mut walk)?;
+    Ok(walk.stack().and_then(Vec::pop).unwrap_or(Value::Nil))
 }
 
-/// What a walk does with the digest of each part.
-enum Search {
-    Off,
+/// The [place](PathError::place) of the first part of `original` that `decoded` lacks.
+pub(super) fn place_of_change<T: Serialize>(original: &T, decoded: &T) -> String {
+    let mut walk = Walk::new(Job::Collect(BTreeSet::new()));
+    let mut outcome = decoded.serialize(&mut walk);
+    if let (Ok(_), Job::Collect(parts)) = (&outcome, walk.job) {
+        outcome = original.serialize(&mut Walk::new(Job::FailUnlessIn(parts)));
+    }
+    match outcome {
+        Ok(_) => String::new(),
+        Err(error) => error.place(),
+    }
+}
+
+/// What a walk does beside computing the digests.
+enum Job {
+    OnlyDigests,
+    /// Collects the round-trip digest of each part.
     Collect(BTreeSet<u64>),
+    /// Fails at the first part that has none of these.
     FailUnlessIn(BTreeSet<u64>),
+    /// Keeps a stack of the finished values whose parent is not finished yet.
+    BuildTree(Vec<Value>),
 }
 
 /// Keeps values of different kinds apart. The numbers are part of format 4.
@@ -90,76 +118,118 @@ fn of_bytes(bytes: &[u8]) -> u64 {
     ((bytes.len() as u64) << 32) | u64::from(crc32c::crc32c(bytes))
 }
 
+fn of_name(name: &str) -> u64 {
+    of_bytes(name.as_bytes())
+}
+
+/// Whether this type is a list of the standard library, or a reference to one.
+///
+/// serde does not say whether the order in a sequence means something: in a `HashSet` it does not. A false difference would stop a
+/// healthy member, so the order counts only in these lists. The compiler that names `collection` also names them, so neither its
+/// spelling nor the names of a user's types matter.
+fn is_list(collection: &str) -> bool {
+    static BEGINNINGS: LazyLock<[&str; 4]> = LazyLock::new(|| {
+        let before_element = |list: &'static str| list.split(type_name::<()>()).next().unwrap_or(list);
+        [
+            before_element(type_name::<Vec<()>>()),
+            before_element(type_name::<[()]>()),
+            before_element(type_name::<VecDeque<()>>()),
+            before_element(type_name::<LinkedList<()>>()),
+        ]
+    });
+    let collection = collection.trim_start_matches('&');
+    BEGINNINGS.iter().any(|beginning| collection.starts_with(beginning))
+}
+
+/// In which digests the order of a value's parts counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Both,
+    OnlyComparison,
+    Neither,
+}
+
 struct Walk {
-    purpose: Purpose,
-    search: Search,
-    nils: u64,
+    job: Job,
     /// How many `Some` are directly around the current value.
     somes: u8,
-    nils_in_some: Vec<NilInSome>,
+    has_nested_options: bool,
 }
 
 impl Walk {
-    const fn new(purpose: Purpose, search: Search) -> Self {
-        Self { purpose, search, nils: 0, somes: 0, nils_in_some: Vec::new() }
+    const fn new(job: Job) -> Self {
+        Self { job, somes: 0, has_nested_options: false }
     }
 
-    fn with_type(&self, digest: u64, name: &str) -> u64 {
-        match self.purpose {
-            Purpose::RoundTrip => mix(digest, of_bytes(name.as_bytes())),
-            Purpose::Comparison => digest,
+    /// That of the tree, if one is being built.
+    const fn stack(&mut self) -> Option<&mut Vec<Value>> {
+        match &mut self.job {
+            Job::BuildTree(stack) => Some(stack),
+            _ => None,
         }
     }
 
-    fn leaf(&mut self, kind: Kind, word: u64) -> u64 {
+    /// A value without parts. `word` stands for it in the digests, and `encoded` in the tree.
+    fn leaf(&mut self, kind: Kind, word: u64, encoded: &ValueRef<'_>) -> Digests {
         self.somes = 0;
-        mix(kind as u64, word)
-    }
-
-    /// `bits` is the two's complement.
-    fn integer(&mut self, name: &str, bits: u128) -> u64 {
-        let digest = self.leaf(Kind::Integer, bits as u64);
-        self.with_type(mix(digest, (bits >> 64) as u64), name)
-    }
-
-    fn nil(&mut self, kind: Kind) -> u64 {
-        if self.somes > 0 {
-            self.nils_in_some.push(NilInSome { nils_before: self.nils, somes: self.somes });
+        if let Some(stack) = self.stack() {
+            stack.push(encoded.to_owned());
         }
-        self.nils += 1;
-        self.leaf(kind, 0)
+        Digests::both(mix(kind as u64, word))
     }
 
+    /// `bits` is the two's complement. `width` is the number of bits in its type, without the sign.
+    fn integer(&mut self, bits: u128, width: u32, encoded: &ValueRef<'_>) -> Digests {
+        let low = self.leaf(Kind::Integer, bits as u64, encoded);
+        Digests::both(mix(low.comparison, (bits >> 64) as u64)).with_type(width.into())
+    }
+
+    /// The bits of a NaN differ between processors.
+    fn float(&mut self, value: f64, encoded: &ValueRef<'_>) -> Digests {
+        self.leaf(Kind::Float, if value.is_nan() { u64::MAX } else { value.to_bits() }, encoded)
+    }
+
+    fn nil(&mut self, kind: Kind) -> Digests {
+        if self.somes == 0 {
+            return self.leaf(kind, 0, &ValueRef::Nil);
+        }
+        self.has_nested_options = true;
+        self.leaf(kind, 0, &ValueRef::Ext(SOME, &[self.somes]))
+    }
+
+    /// Begins a map, a struct, a tuple or a sequence.
     fn parts(&mut self, kind: Kind, name: &str, variant: Option<&'static str>) -> Parts<'_> {
-        let digest = self.leaf(kind, of_bytes(variant.unwrap_or_default().as_bytes()));
-        let digest = self.with_type(digest, name);
-        let is_ordered = matches!(kind, Kind::Sequence);
-        Parts { walk: self, digest, is_ordered, variant, position: 0, key: 0, key_name: String::new() }
+        self.somes = 0;
+        let digest = mix(kind as u64, of_name(variant.unwrap_or_default()));
+        Parts {
+            digests: Digests::both(digest).with_type(of_name(name)),
+            kind,
+            order: if matches!(kind, Kind::Sequence) { Order::Both } else { Order::Neither },
+            variant,
+            first_on_stack: self.stack().map_or(0, |stack| stack.len()),
+            position: 0,
+            key: Digests::default(),
+            key_name: String::new(),
+            walk: self,
+        }
     }
 
-    /// A sequence of any length. serde does not say whether its order means something: in a `HashSet` it does not. A false difference
-    /// would stop a healthy member, so the order counts only in the lists of the standard library.
-    fn sequence(&mut self, collection: &str) -> Parts<'_> {
-        let is_list = || {
-            let outer = collection.trim_start_matches('&').split('<').next().unwrap_or_default();
-            outer.starts_with('[')
-                || ["::Vec", "::VecDeque", "::LinkedList"].iter().any(|it| outer.ends_with(it))
-        };
-        let is_ordered = self.purpose == Purpose::Comparison && is_list();
-        Parts { is_ordered, ..self.parts(Kind::Sequence, "", None) }
+    /// Begins a sequence of any length.
+    fn sequence(&mut self, order: Order) -> Parts<'_> {
+        Parts { order, ..self.parts(Kind::Sequence, "", None) }
     }
 }
 
 macro_rules! integers {
     ($($method:ident: $type:ty),*) => {$(
-        fn $method(self, value: $type) -> Result<u64, PathError> {
-            Ok(self.integer(stringify!($type), value as u128))
+        fn $method(self, value: $type) -> Result<Digests, PathError> {
+            Ok(self.integer(value as u128, <$type>::MAX.count_ones(), &ValueRef::from(value)))
         }
     )*};
 }
 
 impl<'a> Serializer for &'a mut Walk {
-    type Ok = u64;
+    type Ok = Digests;
     type Error = PathError;
     type SerializeSeq = Parts<'a>;
     type SerializeTuple = Parts<'a>;
@@ -174,51 +244,59 @@ impl<'a> Serializer for &'a mut Walk {
         false
     }
 
-    integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128);
-    integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128);
+    integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
+    integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
 
-    fn serialize_bool(self, value: bool) -> Result<u64, PathError> {
-        Ok(self.leaf(Kind::Bool, value.into()))
+    fn serialize_i128(self, value: i128) -> Result<Digests, PathError> {
+        Ok(self.integer(value as u128, 127, &ValueRef::Binary(&value.to_be_bytes())))
     }
 
-    fn serialize_f32(self, value: f32) -> Result<u64, PathError> {
-        let digest = self.serialize_f64(value.into())?;
-        Ok(self.with_type(digest, "f32"))
+    fn serialize_u128(self, value: u128) -> Result<Digests, PathError> {
+        Ok(self.integer(value, 128, &ValueRef::Binary(&value.to_be_bytes())))
     }
 
-    /// The bits of a NaN differ between processors.
-    fn serialize_f64(self, value: f64) -> Result<u64, PathError> {
-        Ok(self.leaf(Kind::Float, if value.is_nan() { u64::MAX } else { value.to_bits() }))
+    fn serialize_bool(self, value: bool) -> Result<Digests, PathError> {
+        Ok(self.leaf(Kind::Bool, value.into(), &ValueRef::Boolean(value)))
     }
 
-    fn serialize_char(self, value: char) -> Result<u64, PathError> {
-        let digest = self.serialize_str(value.encode_utf8(&mut [0; 4]))?;
-        Ok(self.with_type(digest, "char"))
+    fn serialize_f32(self, value: f32) -> Result<Digests, PathError> {
+        Ok(self.float(value.into(), &ValueRef::F32(value)).with_type(of_name("f32")))
     }
 
-    fn serialize_str(self, value: &str) -> Result<u64, PathError> {
-        Ok(self.leaf(Kind::Text, of_bytes(value.as_bytes())))
+    fn serialize_f64(self, value: f64) -> Result<Digests, PathError> {
+        Ok(self.float(value, &ValueRef::F64(value)))
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Result<u64, PathError> {
-        Ok(self.leaf(Kind::Bytes, of_bytes(value)))
+    fn serialize_char(self, value: char) -> Result<Digests, PathError> {
+        Ok(self.serialize_str(value.encode_utf8(&mut [0; 4]))?.with_type(of_name("char")))
     }
 
-    fn serialize_none(self) -> Result<u64, PathError> {
+    fn serialize_str(self, value: &str) -> Result<Digests, PathError> {
+        Ok(self.leaf(Kind::Text, of_bytes(value.as_bytes()), &ValueRef::from(value)))
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Result<Digests, PathError> {
+        Ok(self.leaf(Kind::Bytes, of_bytes(value), &ValueRef::Binary(value)))
+    }
+
+    fn serialize_none(self) -> Result<Digests, PathError> {
         Ok(self.nil(Kind::None))
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, PathError> {
-        self.somes = self.somes.checked_add(1).ok_or_else(|| PathError::new("too many `Some` are nested"))?;
-        Ok(mix(Kind::Some as u64, value.serialize(self)?))
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Digests, PathError> {
+        let Some(somes) = self.somes.checked_add(1) else {
+            return Err(PathError::new("too many `Some` are nested"));
+        };
+        self.somes = somes;
+        Ok(Digests::both(Kind::Some as u64).followed_by(value.serialize(self)?))
     }
 
-    fn serialize_unit(self) -> Result<u64, PathError> {
+    fn serialize_unit(self) -> Result<Digests, PathError> {
         Ok(self.nil(Kind::Unit))
     }
 
-    fn serialize_unit_struct(self, name: &'static str) -> Result<u64, PathError> {
-        Ok(self.parts(Kind::Unit, name, None).digest)
+    fn serialize_unit_struct(self, name: &'static str) -> Result<Digests, PathError> {
+        Ok(self.leaf(Kind::Unit, 0, &ValueRef::Array(Vec::new())).with_type(of_name(name)))
     }
 
     fn serialize_unit_variant(
@@ -226,17 +304,16 @@ impl<'a> Serializer for &'a mut Walk {
         name: &'static str,
         _: u32,
         variant: &'static str,
-    ) -> Result<u64, PathError> {
-        Ok(self.parts(Kind::Unit, name, Some(variant)).digest)
+    ) -> Result<Digests, PathError> {
+        Ok(self.leaf(Kind::Unit, of_name(variant), &ValueRef::from(variant)).with_type(of_name(name)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
         self,
         name: &'static str,
         value: &T,
-    ) -> Result<u64, PathError> {
-        let digest = value.serialize(&mut *self)?;
-        Ok(self.with_type(digest, name))
+    ) -> Result<Digests, PathError> {
+        Ok(value.serialize(self)?.with_type(of_name(name)))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -245,22 +322,23 @@ impl<'a> Serializer for &'a mut Walk {
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Result<u64, PathError> {
+    ) -> Result<Digests, PathError> {
         let mut parts = self.parts(Kind::Map, name, None);
         parts.field(variant, value)?;
-        Ok(parts.digest)
+        Ok(parts.finish())
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, PathError> {
-        Ok(self.sequence(""))
+        Ok(self.sequence(Order::Neither))
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<u64, PathError> {
-        let mut parts = self.sequence(type_name::<I>());
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digests, PathError> {
+        let order = if is_list(type_name::<I>()) { Order::OnlyComparison } else { Order::Neither };
+        let mut parts = self.sequence(order);
         for item in items {
             parts.element(&item)?;
         }
-        Ok(parts.digest)
+        Ok(parts.finish())
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, PathError> {
@@ -304,64 +382,106 @@ impl<'a> Serializer for &'a mut Walk {
 struct Parts<'a> {
     walk: &'a mut Walk,
     /// Of the parts so far.
-    digest: u64,
-    is_ordered: bool,
+    digests: Digests,
+    kind: Kind,
+    order: Order,
     variant: Option<&'static str>,
+    /// Where its parts begin on the stack of the tree. Keys and values alternate there.
+    first_on_stack: usize,
     /// Of the next element.
     position: usize,
-    /// The digest of the last key, and in a search its name.
-    key: u64,
+    /// The digests of the last key, and in a search its name.
+    key: Digests,
     key_name: String,
 }
 
 impl Parts<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), PathError> {
-        let (digest, position) = (value.serialize(&mut *self.walk), self.position);
+        let digests = value.serialize(&mut *self.walk);
+        let position = self.position;
         self.position += 1;
-        self.add(0, digest, &position)
+        self.add(Digests::default(), digests, &position)
     }
 
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), PathError> {
-        let digest = value.serialize(&mut *self.walk);
-        self.add(of_bytes(name.as_bytes()), digest, &name)
+        if let Some(stack) = self.walk.stack() {
+            stack.push(name.into());
+        }
+        let digests = value.serialize(&mut *self.walk);
+        self.add(Digests::both(of_name(name)), digests, &name)
     }
 
     /// Adds a value under its key. `step` names it in errors.
     fn add(
         &mut self,
-        key: u64,
-        value: Result<u64, PathError>,
+        key: Digests,
+        value: Result<Digests, PathError>,
         step: &dyn std::fmt::Display,
     ) -> Result<(), PathError> {
         let variant = self.variant;
-        let located = |error: PathError| variant.into_iter().fold(error.inside(step), PathError::inside);
-        let part = mix(key, value.map_err(located)?);
-        match &mut self.walk.search {
-            Search::Collect(parts) => _ = parts.insert(part),
-            Search::FailUnlessIn(parts) if !parts.contains(&part) => {
+        let located = |error: PathError| match variant {
+            Some(variant) => error.inside(step).inside(variant),
+            None => error.inside(step),
+        };
+        let part = key.followed_by(value.map_err(located)?);
+        match &mut self.walk.job {
+            Job::Collect(parts) => _ = parts.insert(part.round_trip),
+            Job::FailUnlessIn(parts) if !parts.contains(&part.round_trip) => {
                 return Err(located(PathError::new("lost")));
             }
-            Search::Off | Search::FailUnlessIn(_) => {}
+            _ => {}
         }
-        let is_ordered = self.is_ordered || crate::mutant!("machine-map-order-counts");
-        self.digest = if is_ordered { mix(self.digest, part) } else { self.digest.wrapping_add(part) };
+        let order = if crate::mutant!("machine-map-order-counts") { Order::Both } else { self.order };
+        self.digests = Digests {
+            round_trip: combine(self.digests.round_trip, part.round_trip, order == Order::Both),
+            comparison: combine(self.digests.comparison, part.comparison, order != Order::Neither),
+        };
         Ok(())
     }
+
+    /// Ends the value. On the stack of the tree, it replaces its parts.
+    fn finish(self) -> Digests {
+        let Some(stack) = self.walk.stack() else { return self.digests };
+        let parts = stack.split_off(self.first_on_stack);
+        let mut value = match self.kind {
+            Kind::Map => Value::Map(pairs(parts)),
+            _ => Value::Array(parts),
+        };
+        if let Some(variant) = self.variant {
+            value = Value::Map(vec![(variant.into(), value)]);
+        }
+        stack.push(value);
+        self.digests
+    }
+}
+
+/// Adds a part to a digest. A sum does not depend on the order.
+fn combine(digest: u64, part: u64, is_ordered: bool) -> u64 {
+    if is_ordered { mix(digest, part) } else { digest.wrapping_add(part) }
+}
+
+fn pairs(keys_and_values: Vec<Value>) -> Vec<(Value, Value)> {
+    let mut pairs = Vec::new();
+    let mut parts = keys_and_values.into_iter();
+    while let (Some(key), Some(value)) = (parts.next(), parts.next()) {
+        pairs.push((key, value));
+    }
+    pairs
 }
 
 /// Implements serde's traits for values with elements or fields, which differ only in their names.
 macro_rules! compounds {
     ($($trait:ident::$method:ident($($name:ident)?) => $add:ident),*) => {$(
         impl ser::$trait for Parts<'_> {
-            type Ok = u64;
+            type Ok = Digests;
             type Error = PathError;
 
             fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), PathError> {
                 self.$add($($name,)? value)
             }
 
-            fn end(self) -> Result<u64, PathError> {
-                Ok(self.digest)
+            fn end(self) -> Result<Digests, PathError> {
+                Ok(self.finish())
             }
         }
     )*};
@@ -377,12 +497,12 @@ compounds!(
 );
 
 impl ser::SerializeMap for Parts<'_> {
-    type Ok = u64;
+    type Ok = Digests;
     type Error = PathError;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), PathError> {
         self.key = key.serialize(&mut *self.walk)?;
-        if !matches!(self.walk.search, Search::Off) {
+        if matches!(self.walk.job, Job::Collect(_) | Job::FailUnlessIn(_)) {
             let encoded = rmp_serde::to_vec_named(key).unwrap_or_default();
             self.key_name = super::parse(&encoded).map(|(key, _)| key_name(&key)).unwrap_or_default();
         }
@@ -390,12 +510,12 @@ impl ser::SerializeMap for Parts<'_> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), PathError> {
-        let digest = value.serialize(&mut *self.walk);
+        let digests = value.serialize(&mut *self.walk);
         let name = std::mem::take(&mut self.key_name);
-        self.add(self.key, digest, &name)
+        self.add(self.key, digests, &name)
     }
 
-    fn end(self) -> Result<u64, PathError> {
-        Ok(self.digest)
+    fn end(self) -> Result<Digests, PathError> {
+        Ok(self.finish())
     }
 }

@@ -4,49 +4,25 @@
 //! with a byte that MessagePack never uses, so earlier releases refuse it, and no old data is mistaken for it. All other values are
 //! plain MessagePack.
 //!
-//! `rmp_serde` cannot be taught the extension, so [`Reader`] decodes these values from a tree.
+//! `rmp_serde` cannot be taught the extension, so these values are encoded from a [tree](super::digest::to_tree), and
+//! [`Reader`] decodes them from one.
 
 use rmpv::Value;
 use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer, MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 
-use super::digest::NilInSome;
 use super::path::{PathError, key_name};
 
 /// The first byte of an encoding with nested options.
 pub(super) const PREFIX: u8 = 0xc1;
 /// The type of the extension value.
-const SOME: i8 = 0x53;
+pub(super) const SOME: i8 = 0x53;
 
-/// Turns a plain encoding into one with nested options.
-pub(super) fn extend(mut plain: &[u8], mut nils_in_some: &[NilInSome]) -> Result<Vec<u8>, PathError> {
-    let mut tree = rmpv::decode::read_value(&mut plain).map_err(PathError::new)?;
-    replace_nils(&mut tree, &mut 0, &mut nils_in_some);
+/// Encodes a tree that has nested options.
+pub(super) fn write(tree: &Value) -> Result<Vec<u8>, PathError> {
     let mut bytes = vec![PREFIX];
-    rmpv::encode::write_value(&mut bytes, &tree).map_err(PathError::new)?;
+    rmpv::encode::write_value(&mut bytes, tree).map_err(PathError::new)?;
     Ok(bytes)
-}
-
-fn replace_nils(value: &mut Value, nils: &mut u64, left: &mut &[NilInSome]) {
-    match value {
-        Value::Nil => {
-            if let [next, rest @ ..] = left
-                && next.nils_before == *nils
-            {
-                *value = Value::Ext(SOME, vec![next.somes]);
-                *left = rest;
-            }
-            *nils += 1;
-        }
-        Value::Array(items) => items.iter_mut().for_each(|item| replace_nils(item, nils, left)),
-        Value::Map(entries) => {
-            for (key, value) in entries {
-                replace_nils(key, nils, left);
-                replace_nils(value, nils, left);
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Fails at the first nested option.

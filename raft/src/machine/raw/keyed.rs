@@ -25,7 +25,11 @@ pub(super) async fn call(
         KeyLimits { lifetime_ms: versions.key_limits.lifetime_ms.max(attempts_ms), ..versions.key_limits };
     loop {
         let (version, translated) = RawNode::in_current_version(calls, command).await?;
-        let fingerprint = versions.fingerprint(version, &translated).map_err(Reason::Encoding)?;
+        let fingerprint = versions
+            .get(version)
+            .map_err(Reason::Encoding)?
+            .fingerprint(&translated)
+            .map_err(Reason::from)?;
         let call = KeyedCall { key, limits, version, fingerprint, command: &translated };
         let reply = match calls.deliver(|| Request::AppendKeyed(call), sent).await? {
             Reply::Done(reply) => postcard::from_bytes(&reply),
@@ -59,14 +63,16 @@ fn response(
     first: FirstCall,
 ) -> Result<Vec<u8>, KeyError> {
     let fingerprint = if first.version == call.version {
-        Ok(call.fingerprint)
+        Some(call.fingerprint)
     } else {
-        versions.get(first.version).map_err(KeyError::NoResponse)?;
-        versions
-            .downgrade_command(command, first.version)
-            .and_then(|old| versions.fingerprint(first.version, &old))
+        let earlier = versions.get(first.version).map_err(KeyError::NoResponse)?;
+        match versions.downgrade_command(command, first.version) {
+            Ok(old) => earlier.fingerprint(&old).ok(),
+            // That version could not have had this command.
+            Err(_) => None,
+        }
     };
-    if fingerprint != Ok(first.fingerprint) && !crate::mutant!("machine-key-reused") {
+    if fingerprint != Some(first.fingerprint) && !crate::mutant!("machine-key-reused") {
         return Err(KeyError::Reused);
     }
     let Some(response) = first.response else {

@@ -291,7 +291,8 @@ fn nested_options_are_written_only_in_format_4() {
 
 /// Adds a number under a key that lives for 10 s. There is room for two keys.
 fn add_with_key(index: u64, seconds: u64, key: &str, number: i64) -> Entry {
-    let (limits, command) = (KeyLimits { lifetime_ms: 10_000, bytes_max: 400 }, encode(&number).unwrap());
+    let limits = KeyLimits { lifetime_ms: 10_000, bytes_max: 400 };
+    let command = encode(&number).unwrap();
     let call = KeyedCall { key, limits, version: 1, fingerprint: 9, command: &command };
     entry_4(index, seconds * 1_000, 77, &Content::Keyed(call))
 }

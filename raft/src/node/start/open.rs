@@ -86,7 +86,7 @@ pub(super) fn open_identity(
         let mut next = Identity { member: options.core.id, ..found.clone() };
         // Beside data, the identity may only be outdated, and its incarnation is the one of the log.
         if must_redraw_incarnation(&found, options) && identity::refuse_orphans(disk.as_ref(), dir).is_ok() {
-            next.incarnation = SplitMix64::new(seed).next_u64();
+            next.incarnation = identity::new_incarnation(seed);
         }
         if next != found {
             identity::store(disk.as_ref(), dir, &next)?;
