@@ -144,6 +144,7 @@ fn explain_planted_mistakes(tutorial: &Crate) {
             &["`apply` panicked at tests/planted.rs:", "the account is overdrawn", "command:         -13"],
         ),
         ("random_number", &["`apply` uses random numbers", "use `context.random()`"]),
+        ("sleeping_task", &["a task on n", "the nightly job has a bug"]),
         ("socket", &["a task on n", "have no sockets, files or threads"]),
         ("thread", &["a task on n", "have no sockets, files or threads"]),
     ];

@@ -69,6 +69,21 @@ mod far_timer {
     );
 }
 
+mod sleeping_task {
+    use super::*;
+
+    raftkv_sim::test!(
+        counter::Counter,
+        |_random| 1,
+        tasks = async |_, _| {
+            let hour = Duration::from_secs(3_600);
+            tokio::time::sleep(hour).await;
+            raft::clock::sleep(&raft::clock::RealClock, 24 * hour).await;
+            panic!("the nightly job has a bug");
+        }
+    );
+}
+
 mod socket {
     raftkv_sim::test!(
         counter::Counter,

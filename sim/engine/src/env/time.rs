@@ -33,6 +33,11 @@ impl VirtualTime {
         self.handle.elapsed().as_nanos() as u64
     }
 
+    /// Lets time pass without running anything. All timers in between fire afterwards.
+    pub fn skip(&self, duration_ns: u64) {
+        self.handle.advance(Duration::from_nanos(duration_ns));
+    }
+
     /// Waits until `deadline_ns`.
     pub async fn sleep_until(&self, deadline_ns: u64) {
         let alarm = Alarm::new();

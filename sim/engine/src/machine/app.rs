@@ -11,7 +11,6 @@ use raft::machine::Options;
 use raft::machine::raw::{Known, Parts, RawNode};
 use raft::node::StopReason;
 
-use super::calendar::CalendarClock;
 use super::program::{Side, Test, encoded};
 use super::reference::{NodeObserver, Reference};
 use super::server::{Server, serve};
@@ -66,8 +65,8 @@ impl App for MachineApp {
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<Box<dyn Process>, String>> {
         let Start { context, node, options, mut environment, .. } = start;
-        environment.clock = Arc::new(CalendarClock::new(environment.clock, &context, node));
         let (setup, reference) = self.run.get().expect("the workload is created before the nodes").clone();
+        environment.clock = reference.calendars.add_to(environment.clock, node);
         let seed = options.core.seed;
         let side = if context.releases.is_previous(node) { Side::Old } else { Side::New };
         if side == Side::New {

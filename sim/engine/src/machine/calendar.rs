@@ -2,10 +2,15 @@
 //!
 //! A run lasts about a minute, so it would never see another day. Therefore each one begins seconds before a new year. In some, the
 //! calendars then leap ahead by hours, days or months. Each member's calendar is a little wrong, and follows the faults of its clock.
+//! In some runs, one member is ten years ahead.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use raft::clock::{BoxFuture, Clock, Monotonic, SharedClock};
+use raft::core::{NodeId, Payload};
 use raft::machine::raw::AppliedCommand;
 
 use super::log::Log;
@@ -22,9 +27,60 @@ const NEW_YEARS_SECONDS: [u64; 3] = [1_798_761_600, 1_830_297_600, 2_145_916_800
 const LEAPS_HOURS: [u64; 6] = [0, 0, 0, 5, 29, 47 * 24 + 7];
 const LEAP_INTERVAL_NS: u64 = SECOND;
 const LEAPS_MAX: u64 = 16;
+/// In how many of 1,000 runs one member is in the wrong year, and by how much.
+const WRONG_YEAR_PER_MILLE: u32 = 250;
+const WRONG_BY: Duration = Duration::from_secs(10 * 365 * 24 * HOUR_SECONDS);
+
+/// The calendars of all members that have started.
+pub(super) struct Calendars {
+    context: RunContext,
+    in_wrong_year: Option<u8>,
+    /// Those of the others.
+    right: Mutex<BTreeMap<u8, Arc<CalendarClock>>>,
+}
+
+impl Calendars {
+    pub(super) fn new(context: &RunContext) -> Self {
+        let mut random = Random::stream(context.seed, "wrong year");
+        let mut in_wrong_year = None;
+        if context.scenario.nodes > 1 && random.chance(WRONG_YEAR_PER_MILLE) {
+            in_wrong_year = Some(1 + random.below(context.scenario.nodes.into()) as u8);
+        }
+        Self { context: context.clone(), in_wrong_year, right: Mutex::default() }
+    }
+
+    /// Gives the clock of a member its calendar.
+    pub(super) fn add_to(&self, clock: SharedClock, node: u8) -> SharedClock {
+        let mut calendar = CalendarClock::new(clock, &self.context, node);
+        if self.in_wrong_year == Some(node) {
+            calendar.began.1 += WRONG_BY;
+            return Arc::new(calendar);
+        }
+        let calendar = Arc::new(calendar);
+        self.right.lock().insert(node, Arc::clone(&calendar));
+        calendar
+    }
+
+    /// The date of a command is not that of the member in the wrong year, unless that member has been a majority by itself.
+    pub(super) fn check_year(&self, command: &AppliedCommand) -> Result<(), Failure> {
+        let Some(node) = self.in_wrong_year else { return Ok(()) };
+        let date = command.context().calendar_time();
+        if self.right.lock().values().any(|right| date < right.calendar_time() + WRONG_BY / 2) {
+            return Ok(());
+        }
+        let alone = BTreeSet::from([NodeId(node.into())]);
+        for entry in self.context.invariants.rules().committed_log.entries() {
+            if matches!(&entry.payload, Payload::Configuration(voters) if voters.is_quorum(&alone)) {
+                return Ok(());
+            }
+        }
+        let text = format!("entry {} has {date:?}, but only n{node} is in that year", command.index);
+        Err(Failure::new("the calendar time is not ahead of a majority's clocks", text))
+    }
+}
 
 /// A member's clock with a calendar.
-pub(super) struct CalendarClock {
+struct CalendarClock {
     clock: SharedClock,
     time: VirtualTime,
     /// What the clock and the calendar showed when the run began.
@@ -33,7 +89,7 @@ pub(super) struct CalendarClock {
 }
 
 impl CalendarClock {
-    pub(super) fn new(clock: SharedClock, context: &RunContext, node: u8) -> Self {
+    fn new(clock: SharedClock, context: &RunContext, node: u8) -> Self {
         let mut random = Random::stream(context.seed, "calendar");
         let seconds = random.pick(&NEW_YEARS_SECONDS) - random.between(3, 10);
         let ahead_ns = Random::stream(context.seed, &format!("calendar of n{node}")).below(2 * SECOND);

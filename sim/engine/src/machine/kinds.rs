@@ -1,15 +1,20 @@
-//! The kinds of a type's commands, which are the variants of its enum.
+//! The kinds of a type's commands, which are the variants of its enum. A variant that wraps another enum has a kind for each variant of that.
 
 use std::fmt;
 
 use raft::machine::encode;
 use raft::machine::raw::Version;
 use rmpv::Value;
-use serde::de::value::{MapDeserializer, StrDeserializer};
-use serde::de::{self, DeserializeOwned};
+use serde::de::value::{MapAccessDeserializer, MapDeserializer, StrDeserializer};
+use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 
 use super::leaves::parse;
-use crate::check::reach;
+
+/// The names of nested variants, the outermost first.
+pub(super) type Kind = Vec<&'static str>;
+
+/// The names of an enum's variants, with their aliases.
+type Variants = &'static [&'static str];
 
 /// What serde tells about a type when it refuses a value.
 #[derive(Debug)]
@@ -41,8 +46,72 @@ impl de::Error for Refusal {
     }
 }
 
-/// The names of the variants of `C`, with their aliases. Empty if it is no enum, or its values do not name their variant.
-pub(super) fn variants<C: DeserializeOwned>() -> &'static [&'static str] {
+/// Leads a type along these variants, and fails with the names of the enum that it finds there.
+struct Probe<'a>(&'a [&'static str]);
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = Refusal;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refusal> {
+        Err(Refusal::Other)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        variants: Variants,
+        visitor: V,
+    ) -> Result<V::Value, Refusal> {
+        let [variant, rest @ ..] = self.0 else { return Err(Refusal::UnknownVariant { expected: variants }) };
+        let content = MapDeserializer::new(std::iter::once((*variant, Probe(rest))));
+        visitor.visit_enum(MapAccessDeserializer::new(content))
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct seq
+        tuple tuple_struct map struct identifier ignored_any
+    }
+}
+
+impl IntoDeserializer<'_, Refusal> for Probe<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+/// All kinds of `C`, also under their aliases. Empty if it is no enum, or its values do not name their variant.
+pub(super) fn kinds<C: DeserializeOwned>() -> Vec<Kind> {
+    let wrapped = |outer: &[&'static str]| match C::deserialize(Probe(outer)) {
+        Err(Refusal::UnknownVariant { expected }) => expected,
+        _ => &[],
+    };
+    kinds_inside(&[], outermost_variants::<C>(), wrapped)
+}
+
+/// The kinds of an enum that the variants `outer` wrap. `wrapped` finds the next such enum.
+fn kinds_inside(
+    outer: &[&'static str],
+    variants: Variants,
+    wrapped: fn(&[&'static str]) -> Variants,
+) -> Vec<Kind> {
+    let mut kinds = Vec::new();
+    for variant in variants {
+        let mut kind = outer.to_vec();
+        kind.push(variant);
+        let inner = wrapped(&kind);
+        let is_recursive = inner.iter().any(|name| kind.contains(name));
+        if inner.is_empty() || is_recursive {
+            kinds.push(kind);
+        } else {
+            kinds.append(&mut kinds_inside(&kind, inner, wrapped));
+        }
+    }
+    kinds
+}
+
+fn outermost_variants<C: DeserializeOwned>() -> Variants {
     const UNKNOWN: &str = "\0";
     let map =
         |field: Option<(&'static str, &'static str)>| C::deserialize(MapDeserializer::new(field.into_iter()));
@@ -57,28 +126,47 @@ pub(super) fn variants<C: DeserializeOwned>() -> &'static [&'static str] {
     }
 }
 
-/// The kind of an encoded command, among these variants.
-pub(super) fn kind_of(command: &[u8], variants: &'static [&'static str]) -> &'static str {
-    first_variant(&parse(command), variants).unwrap_or(reach::ANY_COMMAND)
+/// The kind of an encoded command, if it is among these.
+pub(super) fn kind_of<'a>(command: &[u8], kinds: &'a [Kind]) -> Option<&'a Kind> {
+    let command = parse(command);
+    let outermost = first_variant(&command, kinds)?;
+    kinds.iter().find(|kind| kind[0] == outermost && (kind.len() == 1 || is_of_kind(&command, kind)))
 }
 
 /// A variant is the value itself, the key of its content, or the value of a tag.
-fn first_variant(value: &Value, variants: &'static [&'static str]) -> Option<&'static str> {
+fn first_variant(value: &Value, kinds: &[Kind]) -> Option<&'static str> {
     match value.as_map() {
-        Some(entries) => entries
-            .iter()
-            .flat_map(|(key, value)| [key, value])
-            .find_map(|part| first_variant(part, variants)),
-        None => variants.iter().copied().find(|variant| value.as_str() == Some(variant)),
+        Some(entries) => {
+            entries.iter().find_map(|(key, value)| first_variant(key, kinds).or(first_variant(value, kinds)))
+        }
+        None => kinds.iter().find(|kind| value.as_str() == Some(kind[0])).map(|kind| kind[0]),
     }
 }
 
-/// Whether `name` is an alias of this command's kind: the type reads the command in the same way under that name.
-pub(super) fn is_alias(version: &Version, command: &[u8], kind: &str, name: &str) -> bool {
-    let (Ok(kind), Ok(name)) = (encode(&kind), encode(&name)) else { return false };
-    let Some(at) = command.windows(kind.len()).position(|bytes| bytes == kind) else { return false };
-    let renamed = [&command[..at], &name, &command[at + kind.len()..]].concat();
-    name != kind && version.read_command(&renamed).is_ok_and(|read| read == command)
+fn is_of_kind(value: &Value, kind: &[&str]) -> bool {
+    let [variant, inner @ ..] = kind else { return true };
+    match value.as_map().map(Vec::as_slice) {
+        Some([(name, content)]) => name.as_str() == Some(variant) && is_of_kind(content, inner),
+        _ => value.as_str() == Some(variant),
+    }
+}
+
+/// Whether `other` is an alias of this command's kind: the type reads the command in the same way under those names.
+pub(super) fn is_alias(version: &Version, command: &[u8], kind: &Kind, other: &Kind) -> bool {
+    if kind == other || kind.len() != other.len() {
+        return false;
+    }
+    let mut renamed = Vec::new();
+    let mut rest = command;
+    for (name, alias) in kind.iter().zip(other) {
+        let (Ok(name), Ok(alias)) = (encode(name), encode(alias)) else { return false };
+        let Some(at) = rest.windows(name.len()).position(|bytes| bytes == name) else { return false };
+        renamed.extend_from_slice(&rest[..at]);
+        renamed.extend_from_slice(&alias);
+        rest = &rest[at + name.len()..];
+    }
+    renamed.extend_from_slice(rest);
+    version.read_command(&renamed).is_ok_and(|read| read == command)
 }
 
 #[cfg(test)]
@@ -101,18 +189,26 @@ mod tests {
         Add { amount: u8 },
     }
 
-    fn kind<C: Serialize + DeserializeOwned>(command: &C) -> &'static str {
-        kind_of(&encode(command).unwrap(), variants::<C>())
+    #[derive(Serialize, Deserialize)]
+    enum Nested {
+        Client(Plain),
+        Twice(Box<Nested>),
+    }
+
+    fn kind<C: Serialize + DeserializeOwned>(command: &C) -> String {
+        kind_of(&encode(command).unwrap(), &kinds::<C>()).map(|kind| kind.join(".")).unwrap_or_default()
     }
 
     #[test]
     fn finds_the_kinds_of_each_form_of_enum() {
-        assert_eq!(
-            (variants::<Plain>(), variants::<Tagged>()),
-            (&["reset", "say"][..], &["Reset", "Add"][..])
-        );
+        assert_eq!(kinds::<Plain>(), [["reset"], ["say"]]);
+        assert_eq!(kinds::<Tagged>(), [["Reset"], ["Add"]]);
         assert_eq!([kind(&Plain::Reset), kind(&Plain::Say("reset".into()))], ["reset", "say"]);
         assert_eq!([kind(&Tagged::Reset), kind(&Tagged::Add { amount: 1 })], ["Reset", "Add"]);
-        assert_eq!([kind(&7), kind(&"text".to_owned()), kind(&(1, 2))], [reach::ANY_COMMAND; 3]);
+        assert_eq!([kind(&7), kind(&"text".to_owned()), kind(&(1, 2))], [""; 3]);
+
+        assert_eq!(kinds::<Nested>(), [vec!["Client", "reset"], vec!["Client", "say"], vec!["Twice"]]);
+        assert_eq!(kind(&Nested::Client(Plain::Say("reset".into()))), "Client.say");
+        assert_eq!(kind(&Nested::Twice(Box::new(Nested::Client(Plain::Reset)))), "Twice");
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::internal::{encode_intact, is_same_value};
+use raft::internal::{ValueError, encode_intact, is_same_value};
 use raft::machine::raw::{AppliedCommand, ApplyError, Instance, UnknownFields, Versions};
 use raft::machine::{Machine, decode};
 use serde::de::DeserializeOwned;
@@ -30,13 +30,13 @@ type CheckEncoded = dyn Fn(&Instance, &AppliedCommand, &Instance) + Send + Sync;
 /// A program that members can run. Its functions take the values of its newest version.
 pub(crate) struct Program {
     pub(super) versions: Arc<Versions>,
-    /// The names of the variants of its command.
-    pub(super) variants: &'static [&'static str],
+    /// The kinds of its command.
+    pub(super) kinds: Vec<kinds::Kind>,
     draw: Option<Box<DrawEncoded>>,
     /// Gets the states before and after a command.
     pub(super) check: Box<CheckEncoded>,
     /// Says where a state would come back from a snapshot as another one.
-    pub(super) check_state: fn(&Instance) -> Result<(), String>,
+    pub(super) check_state: fn(&Instance) -> Result<(), ValueError>,
     /// The order of a map's entries is no difference.
     pub(super) is_same_response: fn(&[u8], &[u8]) -> bool,
     pub(super) show_state: fn(&Instance) -> String,
@@ -51,7 +51,7 @@ impl Program {
         check_timer: CheckTimer<M>,
     ) -> Self {
         let draw = draw.map(|draw| -> Box<DrawEncoded> {
-            Box::new(move |random, state| encode_intact(&draw(random, &typed(state))).map(Bytes::from))
+            Box::new(move |random, state| Ok(encode_intact(&draw(random, &typed(state)))?.into()))
         });
         let check = move |before: &Instance, applied: &AppliedCommand, after: &Instance| {
             if applied.is_timer {
@@ -68,7 +68,7 @@ impl Program {
         };
         Self {
             versions: Arc::new(Versions::of::<M>()),
-            variants: kinds::variants::<M::Command>(),
+            kinds: kinds::kinds::<M::Command>(),
             draw,
             check: Box::new(check),
             check_state: |state| encode_intact(&*typed::<M>(state)).map(drop),

@@ -4,15 +4,15 @@ use super::kinds::{is_alias, kind_of};
 use super::leaves::parse;
 use super::log::Log;
 use super::program::{Program, encoded};
-use crate::check::reach::Reach;
+use crate::check::reach::{ANY_COMMAND, Reach};
 use crate::explain::trace::hash;
 use crate::report::Counts;
 
 /// What the commands and timers in a log have reached with the program's newest version.
 pub(super) fn reached(program: &Program, log: &Log) -> Counts {
     let mut counts = Counts::new();
-    for variant in program.variants {
-        Reach::Exists.count(variant, &mut counts);
+    for kind in &program.kinds {
+        Reach::Exists.count(&kind.join("."), &mut counts);
     }
     let mut before = hash(&encoded(&program.initial()));
     for step in log.values() {
@@ -24,21 +24,24 @@ pub(super) fn reached(program: &Program, log: &Log) -> Counts {
             Reach::TimerFired.count("", &mut counts);
             continue;
         }
-        let kind = kind_of(&applied.command, program.variants);
-        let is_first = Reach::Ran.count(kind, &mut counts) == 1;
+        let kind = kind_of(&applied.command, &program.kinds);
+        let name = kind.map_or(ANY_COMMAND.to_owned(), |kind| kind.join("."));
+        let is_first = Reach::Ran.count(&name, &mut counts) == 1;
         if is_first {
-            Reach::Exists.count(kind, &mut counts);
-            for name in program.variants {
-                if is_alias(program.versions.newest(), &applied.command, kind, name) {
-                    Reach::Alias.count(name, &mut counts);
+            Reach::Exists.count(&name, &mut counts);
+        }
+        if is_first && let Some(kind) = kind {
+            for other in &program.kinds {
+                if is_alias(program.versions.newest(), &applied.command, kind, other) {
+                    Reach::Alias.count(&other.join("."), &mut counts);
                 }
             }
         }
         if !is_error(&applied.response) {
-            Reach::Succeeded.count(kind, &mut counts);
+            Reach::Succeeded.count(&name, &mut counts);
         }
         if has_changed {
-            Reach::Changed.count(kind, &mut counts);
+            Reach::Changed.count(&name, &mut counts);
         }
     }
     counts

@@ -13,7 +13,7 @@ use raft::core::{Index, NodeId, Term};
 use raft::machine::raw::{AppliedCommand, ApplyError, Instance, RawObserver};
 use raft::state_machine::Applied;
 
-use super::calendar::check_date;
+use super::calendar::{Calendars, check_date};
 use super::cause::cause;
 use super::compatibility::{OldStep, check_new_command};
 use super::keys::Keys;
@@ -52,6 +52,7 @@ struct Known {
 pub(super) struct Reference {
     pub(super) test: Arc<Test>,
     pub(super) keys: Keys,
+    pub(super) calendars: Calendars,
     context: RunContext,
     founders: BTreeSet<NodeId>,
     invariants: Invariants,
@@ -64,6 +65,7 @@ impl Reference {
         Self {
             test,
             keys: Keys::new(context.seed, context.invariants.clone()),
+            calendars: Calendars::new(context),
             context: context.clone(),
             founders,
             invariants: context.invariants.clone(),
@@ -189,6 +191,7 @@ impl Reference {
         let seen_in =
             |failure: Failure| failure.seen_in(is_operation(number).then_some(Witness::Operation { number }));
         self.report(check_date(&known.log, &applied).map_err(seen_in));
+        self.report(self.calendars.check_year(&applied).map_err(seen_in));
         self.report(check_deadlines(program, &before, &applied, &effect.after));
         if let Some(old) =
             self.test.old.as_ref().filter(|old| old.version() == applied.version && !applied.is_timer)

@@ -1,4 +1,4 @@
-//! Version 2 of the ledger, with another state, a new field in a command, a new command and another response.
+//! Version 2 of the ledger, with another state, a new field in a command, new commands and another response.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,8 @@ pub(crate) struct Ledger {
 pub(crate) struct Account {
     pub(crate) balance: i64,
     pub(crate) peak: i64,
+    /// `None` until it is decided, and `Some(None)` for no limit.
+    pub(crate) limit: Option<Option<i64>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -29,6 +31,7 @@ pub(crate) enum Command {
         fee: i64,
     },
     Close(u8),
+    Limit(u8, Option<Option<i64>>),
 }
 
 impl Machine for Ledger {
@@ -38,7 +41,7 @@ impl Machine for Ledger {
 
     fn previous() -> Option<Previous<Self>> {
         fn account(balance: i64) -> Account {
-            Account { balance, peak: balance }
+            Account { balance, peak: balance, limit: None }
         }
         let state = |old: v1::Ledger| Self {
             accounts: old.balances.into_iter().map(|(id, balance)| (id, account(balance))).collect(),
@@ -57,6 +60,11 @@ impl Machine for Ledger {
                 account.clone()
             }
             Command::Close(account) => self.accounts.remove(&account).unwrap_or_default(),
+            Command::Limit(account, limit) => {
+                let account = self.accounts.entry(account).or_default();
+                account.limit = limit;
+                account.clone()
+            }
         }
     }
 }
