@@ -19,13 +19,15 @@ pub struct VirtualTime {
     handle: TimeHandle,
     /// When the run began.
     began: Instant,
+    /// The sum of all [skips](Self::skip).
+    skipped_ns: Arc<AtomicU64>,
 }
 
 impl VirtualTime {
     /// The clock of the current simulated run. Panics outside of one.
     pub fn current() -> Self {
         let handle = TimeHandle::current();
-        Self { began: handle.now_instant() - handle.elapsed(), handle }
+        Self { began: handle.now_instant() - handle.elapsed(), handle, skipped_ns: Arc::default() }
     }
 
     /// Nanoseconds since the run began.
@@ -35,7 +37,13 @@ impl VirtualTime {
 
     /// Lets time pass without running anything. All timers in between fire afterwards.
     pub fn skip(&self, duration_ns: u64) {
+        self.skipped_ns.fetch_add(duration_ns, Ordering::Relaxed);
         self.handle.advance(Duration::from_nanos(duration_ns));
+    }
+
+    /// Nanoseconds since the run began, without the skips.
+    pub fn simulated_ns(&self) -> u64 {
+        self.now_ns() - self.skipped_ns.load(Ordering::Relaxed)
     }
 
     /// Waits until `deadline_ns`.

@@ -612,7 +612,7 @@ impl Simulation {
             figures.into_iter().chain(self.harsh_figures()).map(|(name, count)| (name.to_owned(), count));
         Report {
             failure,
-            virtual_ns: self.context.time.now_ns(),
+            virtual_ns: self.context.time.simulated_ns(),
             events,
             trace_hash: format!("{hash:016x}"),
             figures: if self.context.scenario.operator {
