@@ -293,7 +293,7 @@ impl Program for Service {
                     });
                 }
             };
-            Ok(Replica::new(shared, observer, position).running_in(dir))
+            Ok(Replica::new(shared, observer, position).running_in(dir.disk, dir.path))
         };
         let raft = start_when_space_allows(options, environment.clone(), open).await?;
         if let Some(unix_ms) = wall_clock {

@@ -1,17 +1,18 @@
 //! One member's copy of the state, as the [`StateMachine`] that a node runs.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::position::PositionFile;
-use super::recovery::MachineDir;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
 use super::versions::Instance;
 use super::wire::{Content, Reply, Unpacked, unpack_entry};
 use crate::core::{Entry, Index, LogId, Payload, SnapshotMeta};
 use crate::datadir::HaltMarker;
+use crate::disk::{Disk, SharedDisk};
 use crate::identity;
 use crate::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -39,8 +40,8 @@ pub(super) struct Replica {
     observer: Option<Arc<dyn RawObserver>>,
     /// The file, and the entry that it had at the start.
     position: Option<(PositionFile, Option<LogId>)>,
-    /// The data directory of a member that runs; `None` in a recovery.
-    dir: Option<MachineDir>,
+    /// The disk and the data directory of a member that runs; `None` in a recovery.
+    dir: Option<(SharedDisk, PathBuf)>,
     /// The last entry in the log at the start.
     log_end: LogId,
     /// The state at the last snapshot, or `None` for the initial one, and the entries since. They undo a command that panics.
@@ -53,9 +54,9 @@ fn unsupported(context: String, why: String) -> StateMachineError {
     StateMachineError { context, source: io::Error::new(ErrorKind::Unsupported, why) }
 }
 
-fn store_marker(marker: &HaltMarker, dir: &MachineDir) -> io::Result<()> {
-    let identity = identity::load(&*dir.disk, &dir.path).map_err(io::Error::other)?;
-    marker.store(&*dir.disk, &dir.path, identity.map_or(0, |identity| identity.incarnation))
+fn store_marker(marker: &HaltMarker, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    let identity = identity::load(disk, dir).map_err(io::Error::other)?;
+    marker.store(disk, dir, identity.map_or(0, |identity| identity.incarnation))
 }
 
 impl Replica {
@@ -86,8 +87,8 @@ impl Replica {
     }
 
     /// Makes it the replica of the member that runs in `dir`.
-    pub(super) fn running_in(self, dir: MachineDir) -> Self {
-        Self { dir: Some(dir), ..self }
+    pub(super) fn running_in(self, disk: SharedDisk, dir: PathBuf) -> Self {
+        Self { dir: Some((disk, dir)), ..self }
     }
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<Reply, StateMachineError> {
@@ -173,9 +174,9 @@ impl Replica {
              without a new `Machine::VERSION`: correct it, and replace this member by an empty one"
         ));
         let context = "comparing the states".to_owned();
-        if let Some(dir) = &self.dir
+        if let Some((disk, dir)) = &self.dir
             && !crate::mutant!("machine-verdict-forgotten")
-            && let Err(error) = store_marker(&marker, dir)
+            && let Err(error) = store_marker(&marker, &**disk, dir)
         {
             return unsupported(context, format!("{}. Do not start it again: {error}", marker.reason));
         }

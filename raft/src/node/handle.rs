@@ -92,8 +92,6 @@ pub(crate) enum Request<R> {
 /// The parts of a node that a handle uses directly, without the event loop.
 pub(crate) struct HandleContext {
     pub(crate) cluster: Option<u128>,
-    /// Whether release 0.4.0 or a later one has initialised the disks of all founders.
-    pub(crate) is_formed_by_0_4: bool,
     pub(crate) clock: SharedClock,
     pub(crate) net: SharedNet,
     pub(crate) options: PeerOptions,

@@ -22,6 +22,7 @@ use super::{Shared, streams};
 use crate::clock::timeout;
 use crate::codec::{FrameReader, encode_frame};
 use crate::core::{NodeId, Reason, RequestError};
+use crate::identity::ClusterRecord;
 use crate::net::BoxStream;
 
 /// How many requests of one member may wait for their answers. The next ones wait in the stream.
@@ -135,6 +136,11 @@ impl Caller {
 
     pub(super) const fn shared(&self) -> &Arc<Shared> {
         &self.shared
+    }
+
+    /// The record of this node's cluster.
+    pub(crate) fn record(&self) -> &ClusterRecord {
+        &self.shared.record
     }
 
     /// Only the first call counts.

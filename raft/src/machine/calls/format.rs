@@ -42,7 +42,7 @@ impl LastObstacle {
 }
 
 fn has_format_4(calls: &Calls) -> bool {
-    calls.raft.context.is_formed_by_0_4 || calls.shared.format() >= FORMAT_4
+    calls.shared.format() >= FORMAT_4 || calls.raft.context.caller.record().is_formed_by_0_4()
 }
 
 /// On the leader: encodes an entry in the newest format that all members read, and stamps it with the time.

@@ -31,7 +31,7 @@ use crate::blocking::Worker;
 use crate::clock::sleep;
 use crate::core::{Configuration, Raft};
 use crate::formation::{self, FormationConfig, FormationError};
-use crate::identity::{ClusterRecord, Identity};
+use crate::identity::Identity;
 use crate::net::Listener;
 use crate::snapshot::{Origin, SnapshotDir};
 use crate::state_machine::{StateMachine, StateMachineError};
@@ -243,7 +243,6 @@ fn run<S: StateMachine>(
     let context = HandleContext {
         spare_space: space.shared(),
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
-        is_formed_by_0_4: identity.cluster.as_ref().is_some_and(ClusterRecord::is_formed_by_0_4),
         journal: journal.clone(),
         priorities: Arc::default(),
         intact_states: Arc::default(),
