@@ -22,6 +22,7 @@ use super::{Shared, streams};
 use crate::clock::timeout;
 use crate::codec::{FrameReader, encode_frame};
 use crate::core::{NodeId, Reason, RequestError};
+use crate::identity::ClusterRecord;
 use crate::net::BoxStream;
 
 /// How many requests of one member may wait for their answers. The next ones wait in the stream.
@@ -140,6 +141,11 @@ impl Caller {
     /// What this node says about itself in a [`Location`](super::handshake::Location).
     pub(crate) fn nonce(&self) -> u64 {
         self.shared.nonce
+    }
+
+    /// The record of this node's cluster.
+    pub(crate) fn record(&self) -> &ClusterRecord {
+        &self.shared.record
     }
 
     /// Only the first call counts.
