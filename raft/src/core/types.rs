@@ -206,6 +206,12 @@ impl Configuration {
         self.is_voter(id) || self.learners.contains(&id)
     }
 
+    /// Whether `id` is a member, or was one.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_ever_had(&self, id: NodeId) -> bool {
+        self.contains(id) || self.removed.contains(&id)
+    }
+
     /// Checks that the parts fit together.
     ///
     /// # Errors

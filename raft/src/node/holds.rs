@@ -1,6 +1,7 @@
 //! Stops a node with its data in place if its cluster has lost entries that are committed here.
 
 use crate::datadir::HaltMarker;
+use crate::outdated_log::is_only_voter;
 use crate::state_machine::StateMachine;
 
 use super::conflicts::Conflicts;
@@ -16,6 +17,17 @@ impl<S: StateMachine> EventLoop<S> {
             self.storage.store_history(history.clone(), *incarnation);
         }
         let (strangers, configuration) = (history.strangers(), self.raft.configuration());
+        // The only voter has made every change of members itself. The supervisor finds such a member too, but only at a listed address.
+        if is_only_voter(configuration, self.options.core.id)
+            && let Some(unknown) = strangers.keys().find(|id| !configuration.has_ever_had(**id))
+            && !crate::mutant!("old-only-voter-stays")
+        {
+            return self.halt(format!(
+                "this data directory is from a time when its member was the only voter, and the cluster has grown since: it does not know \
+                 member {}",
+                unknown.0
+            ));
+        }
         let Some((stranger, at)) = strangers.iter().find(|(id, _)| configuration.is_voter(**id)) else {
             return;
         };
@@ -27,12 +39,15 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
     pub(super) fn hold(&mut self, finding: &str) {
+        self.halt(format!(
+            "{finding}. That happens if the disk of another member is put back to an earlier state"
+        ));
+    }
+
+    fn halt(&mut self, reason: String) {
         crate::sometimes!("membership/histories-conflict");
-        if std::mem::replace(&mut self.conflicts.is_held, true) {
-            return;
+        if !std::mem::replace(&mut self.conflicts.is_held, true) {
+            self.storage.hold(HaltMarker::for_good(reason));
         }
-        let reason =
-            format!("{finding}. That happens if the disk of another member is put back to an earlier state");
-        self.storage.hold(HaltMarker::for_good(reason));
     }
 }

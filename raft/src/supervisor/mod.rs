@@ -212,7 +212,7 @@ impl Supervisor {
     async fn store_halt_marker(&self, conflict: &Conflict) -> Result<HaltMarker, StartError> {
         let marker = match conflict.cause {
             // A copy stays outdated, whatever becomes of its original.
-            Cause::Copied => HaltMarker::for_good(conflict.to_string()),
+            Cause::Copied | Cause::Outdated => HaltMarker::for_good(conflict.to_string()),
             _ => HaltMarker { addresses: conflict.addresses.clone(), reason: conflict.to_string() },
         };
         let incarnation = self.identity().await?.map_or(0, |it| it.incarnation);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Supervisor;
+use super::decide::TwinVerdict;
 use super::error::{Failure, PrepareError};
 use super::intent::Intent;
 use super::monitor::Ending;
@@ -46,10 +47,12 @@ pub async fn run<P: Program>(
             started = Box::pin(start(&supervisor, &options, program)) => started?,
         };
         let raft = P::raft(&node).clone();
-        if let Err(twin) = Box::pin(supervisor.refuse_writes_beside_twin(&raft)).await {
+        let verdict = Box::pin(supervisor.search_before_first_write(&raft)).await;
+        if !matches!(verdict, TwinVerdict::Start) {
             drop(raft);
-            program.shut_down(node, StopCause::Departure).await;
-            return Err(twin.into());
+            let reason = program.shut_down(node, StopCause::Departure).await;
+            Box::pin(supervisor.follow_verdict(verdict)).await?;
+            return Ok(reason);
         }
         program.started(&node);
         let ending = tokio::select! {

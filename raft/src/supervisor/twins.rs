@@ -2,11 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::decide::{Conflict, Step, Twin, TwinVerdict, start_beside, twin_in_the_cluster};
+use super::decide::{
+    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside,
+    twin_in_the_cluster,
+};
 use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
 use super::{Supervisor, at};
@@ -32,13 +36,18 @@ impl Supervisor {
             return Ok(());
         }
         let listed = self.listed_addresses().await;
-        if self.find_twins(&identity, &listed, RESTART_TIMEOUT).await.is_empty() {
+        if self.search(&identity, &listed, RESTART_TIMEOUT).await.twins.is_empty() {
             return Ok(());
         }
         // The other process may run in this very directory. While this one has the lock, it does not, so search again.
         let _lock = self.lock_when_free().await?;
-        let twins = self.find_twins(&identity, &listed, SEARCH_TIMEOUT).await;
-        match start_beside(&twins, cluster) {
+        let found = self.search(&identity, &listed, SEARCH_TIMEOUT).await;
+        self.follow_verdict(start_beside(&found.twins, cluster)).await
+    }
+
+    /// No node may run meanwhile, unless the verdict is to start.
+    pub(super) async fn follow_verdict(&self, verdict: TwinVerdict) -> Result<(), HealingError> {
+        match verdict {
             TwinVerdict::Start => Ok(()),
             TwinVerdict::Refuse { address } => {
                 Err(HealingError::Twin { path: self.dir.location().to_owned(), address })
@@ -66,23 +75,19 @@ impl Supervisor {
         }
     }
 
-    /// Twins that start together pass the first search, because none listens yet. If they are the only voter, as after a recovery, each
-    /// would lead. So such a member searches again once it listens, and takes no writes before that. Of any two, the later one finds the other.
-    ///
-    /// It only ends, and leaves no marker, because the other may be ending too.
-    pub(super) async fn refuse_writes_beside_twin<R: Send + 'static>(
+    /// The only voter needs nobody to acknowledge writes. So it searches again once it listens, and takes no writes before that.
+    pub(super) async fn search_before_first_write<R: Send + 'static>(
         &self,
         raft: &RaftHandle<R>,
-    ) -> Result<(), HealingError> {
+    ) -> TwinVerdict {
+        let mut verdict = TwinVerdict::Start;
         if is_only_voter(raft)
-            && !mutant!("copies-start-together")
-            && let Some((twins, _)) = self.search_while_running(raft, RESTART_TIMEOUT).await
-            && let Some(Twin { address, .. }) = twins.into_iter().next()
+            && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
         {
-            return Err(HealingError::Twin { path: self.dir.location().to_owned(), address });
+            verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
         }
-        self.voter_target.set_awaits_twin_search(false);
-        Ok(())
+        self.voter_target.set_awaits_twin_search(!matches!(verdict, TwinVerdict::Start));
+        verdict
     }
 
     /// Twins that start cut off from each other pass the searches of a start, and so do those that start together in a larger cluster.
@@ -90,11 +95,15 @@ impl Supervisor {
     ///
     /// - The leader sends to only one of them, so the other has no leader. It must have none during two searches in a row. Otherwise
     ///   both could halt while the leader switches between them.
-    /// - The only voter is its own leader, so it always searches. Two of them may both halt.
+    /// - The only voter is its own leader, so it always searches. Two of them may both halt. It also halts if it finds its own directory
+    ///   [outdated](outdated_only_voter).
     pub(super) async fn until_displaced<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Conflict {
         let search = || async {
-            let (twins, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
-            twin_in_the_cluster(&twins, cluster)
+            let (found, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
+            let configuration = Arc::clone(&raft.membership().borrow().configuration);
+            let outdated =
+                if is_only_voter(raft) { outdated_only_voter(&found, &configuration, cluster) } else { None };
+            outdated.or_else(|| twin_in_the_cluster(&found.twins, cluster))
         };
         let mut leadership = raft.leadership();
         loop {
@@ -121,39 +130,43 @@ impl Supervisor {
         }
     }
 
-    /// The twins of a member that listens, and its cluster. `None` if there is nobody to ask.
+    /// The search of a member that listens, and its cluster. `None` if there is nobody to ask.
     async fn search_while_running<R: Send + 'static>(
         &self,
         raft: &RaftHandle<R>,
         timeout: Duration,
-    ) -> Option<(Vec<Twin>, u128)> {
+    ) -> Option<(Findings, u128)> {
         let mut known = self.listed_addresses().await;
         known.extend(raft.peer_states().into_iter().map(|peer| peer.address));
         if known.is_empty() {
             return None;
         }
         let (identity, cluster) = self.member_identity().await?;
-        let mut twins = self.find_twins(&identity, &known, timeout).await;
-        twins.retain(|twin| twin.nonce != raft.nonce());
-        Some((twins, cluster))
+        let mut found = self.search(&identity, &known, timeout).await;
+        found.twins.retain(|twin| twin.nonce != raft.nonce());
+        Some((found, cluster))
     }
 
-    async fn find_twins(&self, own: &Identity, known: &BTreeSet<String>, timeout: Duration) -> Vec<Twin> {
+    async fn search(&self, own: &Identity, known: &BTreeSet<String>, timeout: Duration) -> Findings {
         let mut answers = self.locate(own, known, timeout).await;
         let mut routes = BTreeSet::new();
         for (_, location) in &answers {
-            if let Location::Elsewhere { route } = location {
+            if let Location::Elsewhere { route, .. } = location {
                 routes.extend(address::split(route).filter(|it| !known.contains(*it)).map(str::to_owned));
             }
         }
         if !mutant!("twin-only-listed") {
             answers.extend(self.locate(own, &routes, timeout).await);
         }
-        let twins = answers.into_iter().filter_map(|(address, location)| match location {
-            Location::Here { has_leader, nonce } => Some(Twin { address, has_leader, nonce }),
-            Location::Elsewhere { .. } | Location::Unknown => None,
-        });
-        twins.collect()
+        let mut found = Findings::default();
+        for (address, location) in answers {
+            match location {
+                Location::Here { has_leader, nonce } => found.twins.push(Twin { address, has_leader, nonce }),
+                Location::Elsewhere { by, .. } => found.other_members.push((by, address)),
+                Location::Unknown => {}
+            }
+        }
+        found
     }
 
     /// Asks at all `addresses` at once where this member is.

@@ -14,7 +14,7 @@
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. With a list file, it first listens for calls. |
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless an unlisted cluster calls, or it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
-//! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. The only voter searches again before its first write. |
+//! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. The only voter searches again before its first write, and halts beside a member that it has never heard of. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority, a running survivor with a newer log, or a node that rejects its handshake. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
@@ -86,7 +86,9 @@ pub(crate) use role::{Kind, Role};
 pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
-pub(crate) use twins::{Twin, TwinVerdict, start_beside, twin_in_the_cluster};
+pub(crate) use twins::{
+    Findings, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
+};
 pub(crate) use view::Rejections;
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,

@@ -229,6 +229,8 @@ pub enum Cause {
     Fenced,
     /// The same member works in the cluster at another address, from another copy of this data directory.
     Copied,
+    /// The member takes itself for the only voter, but the cluster has a member that it has never heard of.
+    Outdated,
 }
 
 impl Conflict {
@@ -265,6 +267,11 @@ impl fmt::Display for Conflict {
                 f,
                 "the same member works in the cluster at {at}, from another copy of this data directory. Each may have promised what \
                  the other lacks, so this one must not take its place, even if it fails. A new member needs an empty directory"
+            ),
+            Cause::Outdated => write!(
+                f,
+                "this data directory is from a time when its member was the only voter, and the cluster has grown since: it does not know \
+                 the member at {at}"
             ),
             Cause::NotWanted => {
                 write!(f, "its data belongs to cluster {cluster}, and not to the one that it is set to")

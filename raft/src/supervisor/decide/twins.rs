@@ -6,6 +6,7 @@
 //! If each is the only voter, both work. The first that finds the other halts then, and both may.
 
 use super::{Cause, Conflict};
+use crate::core::{Configuration, NodeId};
 use crate::mutant;
 
 /// Another process that answers as this member.
@@ -14,6 +15,14 @@ pub(crate) struct Twin {
     pub(crate) has_leader: bool,
     /// Drawn at its start. A member that listens gets an answer from itself too, and knows it by this.
     pub(crate) nonce: u64,
+}
+
+/// The result of a search for twins.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) twins: Vec<Twin>,
+    /// The other members of the cluster that know this one, each with the address at which it has answered.
+    pub(crate) other_members: Vec<(NodeId, String)>,
 }
 
 /// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, that runs without a leader, or that is
@@ -40,6 +49,36 @@ pub(crate) fn start_beside(twins: &[Twin], cluster: u128) -> TwinVerdict {
         (None, Some(twin)) => TwinVerdict::Refuse { address: twin.address.clone() },
         (None, None) => TwinVerdict::Start,
     }
+}
+
+/// Twins that start together pass the first search, because none listens yet. If they are the only voter, as after a recovery, each
+/// would lead. Of any two, the later one finds the other in its second search. It only ends, because the other may be ending too.
+pub(crate) fn first_write_beside(
+    found: &Findings,
+    configuration: &Configuration,
+    cluster: u128,
+) -> TwinVerdict {
+    if let Some(conflict) = outdated_only_voter(found, configuration, cluster) {
+        return TwinVerdict::Halt(conflict);
+    }
+    match found.twins.first() {
+        Some(twin) if !mutant!("copies-start-together") => {
+            TwinVerdict::Refuse { address: twin.address.clone() }
+        }
+        _ => TwinVerdict::Start,
+    }
+}
+
+/// The disk of a cluster's first member is put back to the time before the others joined. It would lead alone, beside their majority.
+/// The only voter has made every change of members itself. So a member that it has never heard of proves that its directory is outdated.
+pub(crate) fn outdated_only_voter(
+    found: &Findings,
+    configuration: &Configuration,
+    cluster: u128,
+) -> Option<Conflict> {
+    let (_, address) = found.other_members.iter().find(|(id, _)| !configuration.has_ever_had(*id))?;
+    let conflict = Conflict { cause: Cause::Outdated, cluster, addresses: vec![address.clone()] };
+    (!mutant!("old-only-voter-writes")).then_some(conflict)
 }
 
 #[cfg(test)]

@@ -136,8 +136,8 @@ pub(crate) enum Answer {
 pub(crate) enum Location {
     /// It does not run in that member's cluster, or does not know the member.
     Unknown,
-    /// It is another member, and dials that one at these addresses.
-    Elsewhere { route: String },
+    /// It is the member `by` of the same cluster, and dials that one at these addresses.
+    Elsewhere { by: NodeId, route: String },
     /// It is that member. The nonce is drawn at each start, so that a member knows its own answer.
     Here { has_leader: bool, nonce: u64 },
 }

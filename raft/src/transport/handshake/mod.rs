@@ -220,7 +220,7 @@ fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
     if hello.member == local.member && hello.incarnation == local.incarnation {
         Location::Here { has_leader: members.has_leader, nonce: members.nonce }
     } else if members.check(hello.member, hello.incarnation).is_ok() {
-        Location::Elsewhere { route: members.route.clone() }
+        Location::Elsewhere { by: local.member, route: members.route.clone() }
     } else {
         Location::Unknown
     }

@@ -1,9 +1,11 @@
 //! An operator starts a pod with a copy of another member's volume.
 
+use super::mistakes::CONFLICT;
 use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
 
 const ONE_PROCESS: &str = "a member runs only once";
+const OLD_VOTER_HALTS: &str = "a former only voter halts beside its cluster";
 
 /// A part of the message with which a copy halts, or is refused.
 const COPY: &str = "another copy of this data directory";
@@ -42,14 +44,51 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
+    /// All other volumes are lost.
+    fn recover_first(&mut self, order: &[usize]) -> Result<(), Failure> {
+        self.stop_all();
+        self.wipe(&order[1..]);
+        self.keep_only(&order[..1]);
+        self.recover(&order[..1])
+    }
+
+    /// The old volume would lead alone, beside the majority that has joined since.
+    pub(super) async fn old_only_voter(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let first = order[0];
+        self.recover_first(&order)?;
+        let old = self.pods.copy_volume(first);
+        self.start_all();
+        self.settle().await?;
+        self.pods.swap_volume(first, Some(old));
+        self.wait_for_leader(&order[1..]).await?;
+
+        // Without a list, it leads until the others call. The operator would have to choose between their writes.
+        let has_list = self.random.chance(500);
+        if !has_list {
+            self.pods.set_list(first, pods::list_of_only(first));
+            self.pods.set_clients(false);
+        }
+        self.pods.allow_exit(CONFLICT);
+        self.pods.start(first);
+        let has_started = || has_list && self.pods.raft(first).is_some();
+        self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some()).await?;
+        if has_started() {
+            return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
+        }
+        self.expect_undisturbed(&order[1..])?;
+        self.wipe(&[first]);
+        self.pods.set_list(first, pods::list(self.size));
+        self.pods.set_clients(true);
+        self.pods.start(first);
+        Ok(())
+    }
+
     /// In etcd, each member gets the restored data. Here, all copies would be the only voter, and lead.
     pub(super) async fn copy_recovered(&mut self) -> Result<(), Failure> {
         let order = self.shuffled();
         let twins = [order[0], order[1]];
-        self.stop_all();
-        self.wipe(&order[1..]);
-        self.keep_only(&order[..1]);
-        self.recover(&order[..1])?;
+        self.recover_first(&order)?;
         self.pods.swap_volume(twins[1], Some(self.pods.copy_volume(twins[0])));
         self.pods.allow_exit(COPY);
 

@@ -105,6 +105,8 @@ pub enum Act {
     ForceStale,
     /// A restored cluster is recovered from a member that has just got its first snapshot.
     RecoverJoiner,
+    /// A recovered member gets its volume back from before the others joined.
+    OldOnlyVoter,
 }
 
 /// Its name in a plan.
