@@ -184,19 +184,19 @@ fn without_identity(name: &str) -> String {
 
 /// The last three bytes of each incarnation that release 0.4.0 or a later one draws. Earlier releases draw all bits.
 ///
-/// The record of a cluster cannot get a new field, and has each founder's incarnation. So this mark lets every member know for good
+/// The record of a cluster cannot get a new field, and has each founder's incarnation. So this tag lets every member know for good
 /// which founders were new, without reaching them again.
-const MARK_OF_0_4: u64 = u64::from_be_bytes(*b"\0\0\0\0\0r04");
-const MARK_MASK: u64 = 0xff_ffff;
+const RELEASE_TAG: u64 = u64::from_be_bytes(*b"\0\0\0\0\0r04");
+const RELEASE_TAG_MASK: u64 = 0xff_ffff;
 
 /// The incarnation of an empty disk. `seed` must be random.
 pub(crate) fn new_incarnation(seed: u64) -> u64 {
-    (SplitMix64::new(seed).next_u64() & !MARK_MASK) | MARK_OF_0_4
+    (SplitMix64::new(seed).next_u64() & !RELEASE_TAG_MASK) | RELEASE_TAG
 }
 
 /// Whether release 0.4.0 or a later one has initialised this disk. One in 16 million older disks is mistaken for that.
 pub(crate) const fn is_from_0_4(incarnation: u64) -> bool {
-    incarnation & MARK_MASK == MARK_OF_0_4
+    incarnation & RELEASE_TAG_MASK == RELEASE_TAG
 }
 
 /// Reads the identity in `dir`, or creates a new one, durably. Repairs its two files. Creates the directory if necessary. The caller must lock

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::encoding::encode;
+use super::encoding::{encode, needs_format_4};
 use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
 use crate::blocking::{SharedBlocking, Worker};
@@ -261,6 +261,9 @@ impl Calls {
         if member == self.raft.id() {
             return self.perform(request).await;
         }
+        if let Some(part) = request.command().and_then(|(_, command)| needs_format_4(command)) {
+            Box::pin(format::expect_reader(self, member, &part)).await?;
+        }
         self.ask_other(member, &request).await
     }
 
@@ -299,7 +302,7 @@ impl Calls {
             Request::Calendar => return number_reply(calendar::own_ms(self)),
             Request::Digest(sample) => {
                 return match Box::pin(compare::digest(self, sample)).await {
-                    Some(digest) => number_reply(digest.into()),
+                    Some(digest) => number_reply(digest.0.into()),
                     None => Ok(Reply::Nothing),
                 };
             }

@@ -5,6 +5,13 @@
 //!
 //! serde also does not promise that a value comes back as it was: a type can leave out a field that it then requires, or read one
 //! variant of an untagged enum as another. [`encode_intact`] finds that out by trying.
+//!
+//! | function | keeps `Some(None)` | decodes again | used for |
+//! |---|---|---|---|
+//! | [`encode_plain`] | no | no | responses before format 4 |
+//! | [`encode`], [`encode_extended`] | yes | no | observers, and the functions below |
+//! | [`encode_compatibly`] | yes, but plainly if the type reads that | only then | commands and responses that are passed on |
+//! | [`encode_intact`] | the same | yes | a caller's command, snapshots and backups |
 
 mod digest;
 mod nested_options;
@@ -155,14 +162,38 @@ fn summarize<T: Serialize>(value: &T) -> Result<Summary, ValueError> {
     }
 }
 
-/// A number that is the same on all members for equal values, whatever the order in their maps and sets.
-pub(super) fn digest<T: Serialize>(value: &T) -> Result<u64, ValueError> {
-    Ok(summarize(value)?.digests.comparison)
+/// What members compare about a state. It is part of format 4.
+///
+/// Its low half is the same for equal states, whatever the order in their maps and sets. Its high half ignores the order in lists too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StateDigest(pub(super) u32);
+
+impl StateDigest {
+    /// Fails if the type cannot read this state. Correcting that changes its digest, so the first corrected member would be outvoted.
+    pub(super) fn of<T: Serialize + DeserializeOwned>(state: &T) -> Result<Self, ValueError> {
+        let encoded = encode_compatibly(state)?;
+        let Digests { round_trip, comparison } = encoded.digests;
+        if !crate::mutant!("machine-unreadable-outvotes") {
+            encoded.intact(state)?;
+        }
+        Ok(Self(u32::from(round_trip as u16) << 16 | u32::from(comparison as u16)))
+    }
+
+    /// The part that is the same for equal states. The other one also depends on the names of types.
+    pub(super) const fn exact(self) -> u16 {
+        self.0 as u16
+    }
+
+    /// Whether more differs than the order in lists. That alone proves nothing, because a `HashMap` may be serialized as a list.
+    pub(super) fn differs_beyond_order(self, other: Self) -> bool {
+        let has_other_elements = self.0 >> 16 != other.0 >> 16 || crate::mutant!("machine-order-stops");
+        self.exact() != other.exact() && has_other_elements
+    }
 }
 
-/// The same for an encoded value.
+/// A number that is the same on all members for equal encoded values, whatever the order in their maps and sets.
 pub(super) fn digest_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<u64, ValueError> {
-    digest(&read::<T>(bytes)?)
+    Ok(summarize(&read::<T>(bytes)?)?.digests.comparison)
 }
 
 /// Whether members count two encodings of a `T` as the same value.
@@ -441,14 +472,14 @@ mod tests {
     }
 
     fn compared(value: impl Serialize) -> u64 {
-        digest(&value).unwrap()
+        summarize(&value).unwrap().digests.comparison
     }
 
     #[test]
     fn nested_options_and_digests_do_not_change() {
         let value =
             (Some(None::<u8>), None::<u8>, vec![Some(Some(()))], job(Some(1)), Ok::<_, ()>((-1, 1.5, true)));
-        let text = format!("{}\n{:x}\n", hex(&encode(&value).unwrap()), digest(&value).unwrap());
+        let text = format!("{}\n{:x}\n", hex(&encode(&value).unwrap()), compared(&value));
         check_text("machine-4-values", &text);
         assert_eq!(encode(&job(None)).unwrap(), encode_plain(&job(None)).unwrap());
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::encoding::StateDigest;
 use super::position::PositionFile;
 use super::shared::Shared;
 use super::state::{AppliedCommand, Effect, Fault, Mode, State, Unreadable};
@@ -54,6 +55,11 @@ fn unsupported(context: String, why: String) -> StateMachineError {
     StateMachineError { context, source: io::Error::new(ErrorKind::Unsupported, why) }
 }
 
+fn is_sample(entry: &Entry) -> bool {
+    let Payload::Command(bytes) = &entry.payload else { return false };
+    matches!(unpack_entry(bytes), Some(Unpacked { content: Content::Sample, .. }))
+}
+
 fn store_marker(marker: &HaltMarker, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let identity = identity::load(disk, dir).map_err(io::Error::other)?;
     marker.store(disk, dir, identity.map_or(0, |identity| identity.incarnation))
@@ -91,7 +97,8 @@ impl Replica {
         Self { dir: Some((disk, dir)), ..self }
     }
 
-    fn apply_entry(&mut self, entry: &Entry) -> Result<Reply, StateMachineError> {
+    /// `later` are the entries that follow in the same batch.
+    fn apply_entry(&mut self, entry: &Entry, later: &[Entry]) -> Result<Reply, StateMachineError> {
         let (shared, index) = (&*self.shared, entry.index);
         let mut is_skipped = false;
         let culprit = || match &entry.payload {
@@ -132,7 +139,7 @@ impl Replica {
                 format!("{panic}; correct it or set `Machine::SKIPS_PANICS`, and start all members again"),
             ),
         })?;
-        self.compare(entry, &effect)?;
+        self.compare(entry, &effect, later)?;
         self.observe(&effect);
         self.journal.push(entry.clone());
         if is_skipped {
@@ -152,13 +159,13 @@ impl Replica {
     }
 
     /// Does this member's part in a [comparison](super::calls::compare) of the states.
-    fn compare(&self, entry: &Entry, effect: &Effect) -> Result<(), StateMachineError> {
+    fn compare(&self, entry: &Entry, effect: &Effect, later: &[Entry]) -> Result<(), StateMachineError> {
         let comparison = &self.shared.comparison;
         match *effect {
-            Effect::Sample if !self.is_replay(entry) => {
+            Effect::Sample if self.may_be_asked_for(entry, later) => {
                 comparison.take_sample(entry.index, &self.shared.live().state.machine);
             }
-            Effect::Verdict { sample, digest } if comparison.differs(sample, digest) => {
+            Effect::Verdict { sample, digest } if comparison.differs(sample, StateDigest(digest)) => {
                 return Err(self.halt(sample));
             }
             _ => {}
@@ -166,12 +173,17 @@ impl Replica {
         Ok(())
     }
 
+    /// The leader asks only for its newest sample. A recovery, or a member that catches up, would clone its state for each old one.
+    fn may_be_asked_for(&self, sample: &Entry, later: &[Entry]) -> bool {
+        self.dir.is_some() && !self.is_replay(sample) && !later.iter().any(is_sample)
+    }
+
     /// Keeps this member stopped, because its state at `sample` is wrong. Its snapshots may have that state. If it started again, it
     /// could become the leader, and send one of them to an empty member.
     fn halt(&self, sample: Index) -> StateMachineError {
         let marker = HaltMarker::for_good(format!(
             "this member's state at {sample} differs from that of a quorum. The type breaks a rule of `Machine`, or was changed \
-             without a new `Machine::VERSION`: correct it, and replace this member by an empty one"
+             without a new `Machine::VERSION`: replace this member by an empty one, and do not recover from its files"
         ));
         let context = "comparing the states".to_owned();
         if let Some((disk, dir)) = &self.dir
@@ -246,7 +258,8 @@ impl StateMachine for Replica {
             let context = || "writing the file `applied`".to_owned();
             file.write(last).map_err(|source| StateMachineError { context: context(), source })?;
         }
-        let replies = entries.iter().map(|entry| self.apply_entry(entry)).collect();
+        let replies =
+            (0..entries.len()).map(|at| self.apply_entry(&entries[at], &entries[at + 1..])).collect();
         self.shared.publish_deadline();
         replies
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::encoding::StateDigest;
 use super::versions::Instance;
 use crate::core::Index;
 
@@ -20,7 +21,7 @@ pub(super) enum Sample {
     /// A clone, until the leader asks for its digest.
     State(Instance),
     Digest {
-        digest: u32,
+        digest: StateDigest,
         took: Duration,
     },
 }
@@ -37,8 +38,9 @@ impl Comparison {
         *self.sample() = Some((index, Sample::State(state)));
     }
 
-    /// Whether this member's sample at `index` has another digest than that of the quorum.
-    pub(super) fn differs(&self, index: Index, of_quorum: u32) -> bool {
-        matches!(*self.sample(), Some((at, Sample::Digest { digest, .. })) if at == index && digest != of_quorum)
+    /// Whether this member's sample at `index` is surely another state than that of the quorum.
+    pub(super) fn differs(&self, index: Index, of_quorum: StateDigest) -> bool {
+        let Some((at, Sample::Digest { digest, .. })) = *self.sample() else { return false };
+        at == index && digest.differs_beyond_order(of_quorum)
     }
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoding::{
-    Misfit, UnknownFields, ValueError, decode, decode_whole, difference, digest, digest_encoded,
+    Misfit, StateDigest, UnknownFields, ValueError, decode, decode_whole, difference, digest_encoded,
     encode_compatibly, encode_extended, encode_intact, encode_plain, parse,
 };
 use super::keys::KeyLimits;
@@ -272,7 +272,7 @@ trait AnyMachine: Any + Send + Sync {
     fn fire(&mut self, context: &Context);
     fn encode(&self) -> Result<Vec<u8>, ValueError>;
     fn encode_intact(&self) -> Result<Vec<u8>, ValueError>;
-    fn digest(&self) -> Result<u64, ValueError>;
+    fn digest(&self) -> Result<StateDigest, ValueError>;
     fn run(
         &mut self,
         command: &[u8],
@@ -307,8 +307,8 @@ impl<M: Machine> AnyMachine for M {
         encode_intact(self)
     }
 
-    fn digest(&self) -> Result<u64, ValueError> {
-        digest(self)
+    fn digest(&self) -> Result<StateDigest, ValueError> {
+        StateDigest::of(self)
     }
 
     fn run(
@@ -376,8 +376,7 @@ impl Instance {
         catch_serde(|| self.0.encode_intact())
     }
 
-    /// A number that is the same for equal states.
-    pub(super) fn digest(&self) -> Result<u64, ValueError> {
+    pub(super) fn digest(&self) -> Result<StateDigest, ValueError> {
         catch_serde(|| self.0.digest())
     }
 

@@ -1,4 +1,4 @@
-//! Format 4 begins only with the word of every member.
+//! Format 4 begins only when every member is known to read it.
 
 use raft::clock::{RealClock, sleep};
 use raft::core::Member;

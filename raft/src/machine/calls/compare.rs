@@ -6,7 +6,8 @@
 //! 1. It appends a [`Content::Sample`]. Each member that applies it keeps a clone of its state.
 //! 2. It asks each member for the digest of that clone, which the member computes beside its other work.
 //! 3. If a quorum has one digest and a member has another, it appends a [`Content::Verdict`]. That member stops there, and keeps its
-//!    files. A halt marker keeps it stopped. Without such a quorum nobody can tell which state is right, so the leader only reports the difference.
+//!    files. A halt marker keeps it stopped. Without such a quorum nobody can tell which state is right, so the leader only reports
+//!    the difference. It does the same if only the order in lists differs.
 //!
 //! A member that has missed a comparison is compared when it answers again.
 //!
@@ -22,6 +23,7 @@ use super::survey::{Survey, survey, version_of};
 use crate::blocking::run_on;
 use crate::clock::sleep;
 use crate::core::{Configuration, Index, NodeId};
+use crate::machine::encoding::StateDigest;
 use crate::machine::sample::{Comparison, Sample};
 use crate::machine::wire::{Content, Request};
 
@@ -39,7 +41,7 @@ fn pause(comparison: &Comparison) -> Duration {
 }
 
 /// The digest of this member's sample at `index`; `None` if it has no such sample.
-pub(super) async fn digest(calls: &Calls, index: Index) -> Option<u32> {
+pub(super) async fn digest(calls: &Calls, index: Index) -> Option<StateDigest> {
     calls.catch_up().await.ok()?;
     let shared = Arc::clone(&calls.shared);
     let clock = Arc::clone(&calls.clock);
@@ -53,8 +55,8 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<u32> {
             state = shared.live().state.machine.clone();
         }
         let began = clock.now();
-        // A snapshot reports a state that cannot be encoded.
-        let digest = state.digest().ok()? as u32;
+        // A snapshot reports a state that cannot be read.
+        let digest = state.digest().ok()?;
         let took = clock.now().since(began);
         shared.comparison.sample().get_or_insert((index, Sample::Digest { digest, took }));
         Some(digest)
@@ -65,14 +67,14 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<u32> {
 /// On a leader that writes format 4: compares the states until the future is dropped.
 pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
     let comparison = &calls.shared.comparison;
-    // The hash of the history at which the members had the same state. A new cluster has nothing to compare.
-    let mut agreed_hash = 0;
+    // The hash of all responses changes with each command. A new cluster has 0, and nothing to compare.
+    let mut responses_at_last_agreement = 0;
     // Those that have missed that comparison.
     let mut missing = Vec::new();
     loop {
         sleep(&*calls.clock, pause(comparison)).await;
-        let hash = calls.shared.live().state.hash;
-        if hash == agreed_hash && !is_any_back(calls, &missing).await {
+        let responses = calls.shared.live().state.hash;
+        if responses == responses_at_last_agreement && !is_any_back(calls, &missing).await {
             continue;
         }
         if calls.append(Content::Sample).await.is_err() {
@@ -84,7 +86,7 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
         comparison.states_differ.store(finding != Finding::NoDifference, Ordering::Relaxed);
         match finding {
             Finding::NoDifference => {
-                agreed_hash = hash;
+                responses_at_last_agreement = responses;
                 missing.clear();
                 for (member, digest) in digests {
                     if digest.is_none() {
@@ -96,8 +98,13 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
                 let members: Vec<u64> = members.iter().map(|member| member.0).collect();
                 tracing::error!(%index, ?members, "the state of these members differs from a quorum's: they stop");
                 // After an error, the next comparison finds them again.
-                let _ = calls.append(Content::Verdict { sample: index, digest: of_quorum }).await;
+                let _ = calls.append(Content::Verdict { sample: index, digest: of_quorum.0 }).await;
             }
+            Finding::OnlyOrder => tracing::error!(
+                %index,
+                "the members' states have lists in different orders: the type builds a list from a hash map or set, in `apply` or in its \
+                 `Serialize`; use a `BTreeMap` or `BTreeSet`"
+            ),
             Finding::NoQuorum => tracing::error!(
                 %index,
                 "the members have different states, and no quorum shows which one is right: the type breaks a rule of \
@@ -122,40 +129,79 @@ enum Finding {
     /// These members differ from a quorum.
     Minority {
         members: BTreeSet<NodeId>,
-        of_quorum: u32,
+        of_quorum: StateDigest,
     },
+    /// A minority differs only in the order of lists, and goes on.
+    OnlyOrder,
     NoQuorum,
 }
 
-fn judge(digests: &Survey, configuration: &Configuration) -> Finding {
-    let distinct: BTreeSet<u32> = digests.values().flatten().copied().collect();
-    if distinct.len() < 2 {
+fn judge(survey: &Survey, configuration: &Configuration) -> Finding {
+    let members_with = |is_wanted: &dyn Fn(StateDigest) -> bool| {
+        let mut members = BTreeSet::new();
+        for (member, digest) in survey {
+            if digest.is_some_and(|digest| is_wanted(StateDigest(digest))) {
+                members.insert(*member);
+            }
+        }
+        members
+    };
+    let digests: Vec<StateDigest> = survey.values().flatten().map(|digest| StateDigest(*digest)).collect();
+    if digests.windows(2).all(|pair| pair[0].exact() == pair[1].exact()) {
         return Finding::NoDifference;
     }
-    let members_with = |is_wanted: &dyn Fn(u32) -> bool| -> BTreeSet<NodeId> {
-        digests
-            .iter()
-            .filter(|(_, digest)| digest.is_some_and(is_wanted))
-            .map(|(member, _)| *member)
-            .collect()
-    };
-    match distinct.into_iter().find(|digest| configuration.is_quorum(&members_with(&|its| its == *digest))) {
-        Some(of_quorum) => Finding::Minority { members: members_with(&|its| its != of_quorum), of_quorum },
-        None => Finding::NoQuorum,
+    for of_quorum in digests {
+        if configuration.is_quorum(&members_with(&|its| its.exact() == of_quorum.exact())) {
+            let members = members_with(&|its| its.differs_beyond_order(of_quorum));
+            return if members.is_empty() {
+                Finding::OnlyOrder
+            } else {
+                Finding::Minority { members, of_quorum }
+            };
+        }
     }
+    Finding::NoQuorum
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::{Deserialize, Serialize};
+
     use super::*;
+
+    fn digest(list: &[u8]) -> StateDigest {
+        StateDigest::of(&list.to_vec()).unwrap()
+    }
+
+    /// Members 1 to 3 vote.
+    fn judged(states: [Option<&[u8]>; 4]) -> Finding {
+        let digests = states.map(|state| state.map(|list| digest(list).0));
+        judge(&(1..).map(NodeId).zip(digests).collect(), &Configuration::of_voters([1, 2, 3].map(NodeId)))
+    }
 
     #[test]
     fn only_a_quorum_of_voters_decides_which_state_is_wrong() {
-        let voters = Configuration::of_voters([1, 2, 3].map(NodeId));
-        let judged = |digests: [Option<u32>; 4]| judge(&(1..).map(NodeId).zip(digests).collect(), &voters);
-        assert_eq!(judged([Some(7), None, Some(7), None]), Finding::NoDifference);
-        assert_eq!(judged([Some(7), Some(8), None, Some(7)]), Finding::NoQuorum, "a learner does not count");
-        let minority = Finding::Minority { members: [NodeId(1)].into(), of_quorum: 8 };
-        assert_eq!(judged([Some(7), Some(8), Some(8), None]), minority);
+        let seven = Some(&[7][..]);
+        let eight = Some(&[8][..]);
+        assert_eq!(judged([seven, None, seven, None]), Finding::NoDifference);
+        assert_eq!(judged([seven, eight, None, seven]), Finding::NoQuorum, "a learner does not count");
+        let minority = Finding::Minority { members: [NodeId(1)].into(), of_quorum: digest(&[8]) };
+        assert_eq!(judged([seven, eight, eight, None]), minority);
+    }
+
+    #[test]
+    fn another_order_in_a_list_is_reported_but_stops_no_member() {
+        assert_eq!(judged([Some(&[1, 2]), Some(&[2, 1]), Some(&[2, 1]), None]), Finding::OnlyOrder);
+    }
+
+    #[test]
+    fn a_state_that_its_type_cannot_read_has_no_vote() {
+        #[derive(Serialize, Deserialize)]
+        struct Note {
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            tags: Vec<u8>,
+        }
+        assert!(StateDigest::of(&Note { tags: vec![1] }).is_ok());
+        assert!(StateDigest::of(&Note { tags: Vec::new() }).is_err());
     }
 }

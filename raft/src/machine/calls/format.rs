@@ -1,10 +1,11 @@
 //! Decides when the leader begins to write format 4, which members on release 0.3.0 cannot read (`docs/adr/0035`).
 //!
-//! That cannot be undone, so it needs the word of every member, learners included. They give it in one of two ways:
+//! That cannot be undone, so every member must be known to read it, learners included. There are three ways:
 //!
 //! - All founders have run 0.4.0 or later when they formed the cluster. Its record shows that, so it has format 4 from its first entry.
 //! - In any other cluster, the leader asks all members until all say that they read format 4. It then writes an entry in that format,
 //!   which raises the format of the state.
+//! - A recovery or a restore on 0.4.0 gives the first state of its new cluster that format.
 //!
 //! Until then, the leader writes the older formats, and refuses only what those cannot carry. Afterwards it adds no member of an older release.
 
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use super::survey::{SURVEY_PAUSE, survey};
 use super::{Calls, calendar};
 use crate::clock::sleep;
-use crate::core::{NodeId, Reason};
+use crate::core::{NodeId, Reason, RequestError};
 use crate::identity::is_from_0_4;
 use crate::machine::encoding::needs_format_4;
 use crate::machine::wire::{Content, FORMAT_4, Request, pack_entry, pack_format_4, pack_timer};
@@ -54,9 +55,7 @@ pub(super) async fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, 
     let refuse = |what: &str| match *calls.format_obstacle.lock() {
         // The caller tries again.
         None | Some(Obstacle::ChangeInProgress) => Reason::NotEstablished,
-        Some(obstacle) => {
-            Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
-        }
+        Some(obstacle) => refusal(what, obstacle),
     };
     if let Some((_, command)) = content.command()
         && let Some(part) = needs_format_4(command)
@@ -69,6 +68,23 @@ pub(super) async fn pack(calls: &Calls, content: &Content<'_>) -> Result<Bytes, 
         Content::Keyed(_) => Err(refuse("an idempotency key")),
         Content::Sample | Content::Verdict { .. } | Content::Noop => Err(refuse("this entry")),
     }
+}
+
+/// Before a command with this `part` of format 4 is sent to the `leader`. Release 0.1.0 would append it unread, and then stop at it.
+pub(super) async fn expect_reader(calls: &Calls, leader: NodeId, part: &str) -> Result<(), Reason> {
+    if has_format_4(calls) {
+        return Ok(());
+    }
+    match calls.ask_other(leader, &Request::Format).await {
+        Ok(_) => Ok(()),
+        Err(RequestError::NotDone(Reason::Encoding(_))) => Err(refusal(part, Obstacle::OldRelease(leader))),
+        // The caller tries again.
+        Err(_) => Err(Reason::NotEstablished),
+    }
+}
+
+fn refusal(what: &str, obstacle: Obstacle) -> Reason {
+    Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
 }
 
 /// On the leader: refuses a new member that would stop at the first entry.

@@ -24,7 +24,7 @@ pub(in crate::machine) async fn version_of(calls: &Calls, member: NodeId, within
 async fn ask_number(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
     match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
         Ok(Reply::Done(number)) => decode(&number).ok(),
-        // Its release is older than the question.
+        // Its release is older than the question, so it has version 1 and an old format. Nobody asks it for a digest: that needs format 4.
         Err(RequestError::NotDone(Reason::Encoding(_))) => Some(1),
         _ => None,
     }

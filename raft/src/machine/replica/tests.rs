@@ -397,3 +397,16 @@ fn a_deadline_that_stays_fires_once_and_a_call_that_panics_is_repeated() {
     replica.apply(&[set(9, 7), timer(10, 20, 1)]).unwrap();
     assert_eq!(rings(&replica), [3, 1_000_000_010]);
 }
+
+#[test]
+fn only_a_running_member_clones_its_state_and_only_for_the_last_sample_of_a_batch() {
+    let sample = |index| Entry {
+        term: Term(1),
+        index: Index(index),
+        payload: Payload::Command(pack_format_4(0, 0, &Content::Sample).unwrap()),
+    };
+    assert!(!new::<Sum>().may_be_asked_for(&sample(1), &[]));
+    let running = new::<Sum>().running_in(Arc::new(crate::disk::RealDisk), PathBuf::new());
+    assert!(running.may_be_asked_for(&sample(1), &[]));
+    assert!(!running.may_be_asked_for(&sample(1), &[sample(2)]));
+}
