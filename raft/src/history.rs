@@ -104,6 +104,20 @@ impl Outline {
         self.0.last().zip(other.0.last()).is_some_and(|(ours, its)| ours.id.index > its.id.index)
     }
 
+    /// Without the marks that cannot be in a log that ends with `last`.
+    pub(crate) fn up_to(mut self, last: LogId) -> Self {
+        self.0.retain(|mark| mark.id.term <= last.term && mark.id.index <= last.index);
+        self
+    }
+
+    /// Replaces the file and its copy. A crash may keep the old ones.
+    pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
+        let mut bytes = BytesMut::new();
+        encode_frame(&(FORMAT, incarnation, &self.0), FILE_BYTES_MAX, &mut bytes)
+            .map_err(io::Error::other)?;
+        datadir::replace(disk, dir, datadir::HISTORY_STAGED, &[HISTORY_FILE, HISTORY_COPY_FILE], &bytes)
+    }
+
     /// Whether the two members have committed different entries.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {
@@ -192,7 +206,7 @@ fn decode(disk: &dyn Disk, path: &Path) -> Option<(u64, VecDeque<Mark>)> {
     (format == FORMAT).then_some((owner, marks))
 }
 
-/// The marks in a file of this member. A recovery leaves the files of an earlier incarnation behind.
+/// The marks in a file of this member. An interrupted recovery, or one of 0.3.0, leaves the files of an earlier incarnation behind.
 fn read(disk: &dyn Disk, path: &Path, incarnation: u64) -> Option<VecDeque<Mark>> {
     let (owner, marks) = decode(disk, path)?;
     (owner == incarnation && !crate::mutant!("history-forgotten")).then_some(marks)
@@ -267,12 +281,9 @@ impl History {
         self.lock().marks.is_empty()
     }
 
-    /// Replaces the file and its copy. A crash may keep the old ones.
+    /// See [`Outline::store`].
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
-        let marks = self.lock().outline();
-        let mut bytes = BytesMut::new();
-        encode_frame(&(FORMAT, incarnation, marks), FILE_BYTES_MAX, &mut bytes).map_err(io::Error::other)?;
-        datadir::replace(disk, dir, datadir::HISTORY_STAGED, &[HISTORY_FILE, HISTORY_COPY_FILE], &bytes)
+        self.outline().store(disk, dir, incarnation)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

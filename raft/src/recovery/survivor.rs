@@ -7,6 +7,7 @@ use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
 use crate::core::{Index, LogId, Term};
 use crate::datadir;
 use crate::disk::DirLock;
+use crate::history::{History, Outline};
 use crate::identity::{self, ClusterRecord, Identity, IdentityError};
 use crate::outdated_log::{LogEnd, OutdatedLog, Witness, Witnesses, is_only_voter, last_applied};
 use crate::snapshot::{self, SnapshotError, open_backup};
@@ -291,6 +292,17 @@ impl<D: Recoverable> Survivor<D> {
     /// Entries that it knows to be committed.
     pub(crate) fn committed(&self) -> impl Iterator<Item = LogId> {
         self.applied().chain(self.noted)
+    }
+
+    /// Its outline, if the entries up to `committed` are.
+    pub(crate) fn fingerprints(&self, committed: LogId) -> Outline {
+        let history = History::load(&**self.dir.disk(), self.dir.path(), self.identity.incarnation);
+        if let Some(log) = &self.log {
+            let read = |index: Index| log.batches(index.prev(), index, 0).next()?.ok()?.pop();
+            history.complete_from_log(committed, log.start().index, |index| log.term_at(index), read);
+        }
+        history.jump_to(committed);
+        history.outline()
     }
 
     /// The newest entry that it is known to have had, and that may follow the committed entry `safe`.

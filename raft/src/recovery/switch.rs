@@ -37,6 +37,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
         rebuilt.configurations.last().into_iter().flat_map(|it| &it.nodes).filter(|(id, _)| *id != member);
     let former_peers: Vec<&str> = others.map(|(_, other)| other.address.as_str()).collect();
     datadir::former_peers::store(&**dir.disk(), dir.path(), &former_peers).map_err(failed(dir))?;
+    let outline = survivor.fingerprints(rebuilt.last).up_to(rebuilt.last);
     drop(rebuilt);
     // Its votes and its log are gone, as on a new disk.
     let incarnation = lineage::incarnation(seed);
@@ -47,6 +48,10 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     let identity = Identity { member: *member, incarnation, cluster: Some(record), log_created: false };
     identity::store(&**dir.disk(), dir.path(), &identity).map_err(RecoveryError::from)?;
     remove_old_files(dir)?;
+    // Old members compare their entries with these. Without them, the start goes on with an empty outline.
+    if let Err(error) = outline.store(&**dir.disk(), dir.path(), incarnation) {
+        tracing::warn!("cannot keep the outline of the recovered entries: {error}");
+    }
     // A damaged or empty marker names no incarnation, so it would halt the new member too.
     if !crate::mutant!("empty-halt-outlives-recovery") && !crate::mutant!("hold-outlives-recovery") {
         datadir::HaltMarker::end(&**dir.disk(), dir.path()).map_err(failed(dir))?;

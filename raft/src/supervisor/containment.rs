@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use crate::core::{Index, LogId, Payload};
 use crate::disk::SharedDisk;
-use crate::history::{History, Outline};
+use crate::history::Outline;
 use crate::recovery::{self, Recoverable, RecoveryError, Source, Survivor};
 use crate::snapshot::open_backup;
 
@@ -55,13 +55,7 @@ impl<D: Recoverable> MemberDir for D {
     fn fingerprints(&self) -> io::Result<Outline> {
         let member = Survivor::read(self).map_err(unreadable)?;
         let committed = member.committed().max().unwrap_or_default();
-        let history = History::load(&**self.disk(), self.path(), member.identity.incarnation);
-        if let Some(log) = &member.log {
-            let read = |index: Index| log.batches(index.prev(), index, 0).next()?.ok()?.pop();
-            history.complete_from_log(committed, log.start().index, |index| log.term_at(index), read);
-        }
-        history.jump_to(committed);
-        Ok(history.outline())
+        Ok(member.fingerprints(committed))
     }
 
     fn voters(&self) -> io::Result<usize> {

@@ -151,6 +151,12 @@ impl Supervisor {
                     tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
                     false
                 });
+            // The ids of entries prove that only if no two leaders have had one term. Copies of an only voter that ran in turn have.
+            if peer.contains_own && !crate::mutant!("forked-copy-contained") {
+                let fingerprints = self.read(|dir| dir.fingerprints()).await;
+                peer.has_other_history =
+                    fingerprints.is_ok_and(|own| own.up_to(parent.kept).contradicts(&peer.outline));
+            }
         }
         if peer.says_removed && own.has_run && !crate::mutant!("removal-uncompared") {
             let fingerprints = self.read(|dir| dir.fingerprints()).await.map_err(|error| {

@@ -1,5 +1,6 @@
 //! An operator starts a pod with a copy of another member's volume.
 
+use super::ledger::NOTHING_DISCARDED;
 use super::mistakes::CONFLICT;
 use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
@@ -81,6 +82,37 @@ impl<S: Service> Operator<'_, S> {
         self.pods.set_list(first, pods::list(self.size));
         self.pods.set_clients(true);
         self.pods.start(first);
+        Ok(())
+    }
+
+    /// Both lead in the same term, so the shorter log looks like a part of the longer one.
+    pub(super) async fn fork_recovered(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let own = order[0];
+        let other = order[1];
+        self.recover_first(&order)?;
+        self.pods.swap_volume(other, Some(self.pods.copy_volume(own)));
+        for (pod, duration_ns) in [(other, PATIENCE_NS / 2), (own, PATIENCE_NS)] {
+            self.pods.start(pod);
+            self.wait("a recovered member starts", || self.pods.raft(pod).is_some()).await?;
+            self.pass(duration_ns).await?;
+            self.pods.stop(pod);
+        }
+        self.keep_only(&[own]);
+        self.recover(&[own])?;
+        self.pods.start(own);
+        self.wait("a recovered member starts", || self.pods.raft(own).is_some()).await?;
+
+        let cluster = self.pods.cluster(other);
+        self.pods.allow_exit(CONFLICT);
+        self.pods.start(other);
+        let has_given_up = || self.pods.cluster(other) != cluster;
+        self.wait(NOTHING_DISCARDED, || has_given_up() || self.pods.halt_marker(other).is_some()).await?;
+        if has_given_up() {
+            return Err(Failure::new(NOTHING_DISCARDED, format!("p{other} had writes that p{own} lacks")));
+        }
+        self.wipe(&[other]);
+        self.start_all();
         Ok(())
     }
 

@@ -107,6 +107,8 @@ pub enum Act {
     RecoverJoiner,
     /// A recovered member gets its volume back from before the others joined.
     OldOnlyVoter,
+    /// Two copies of a recovered member take writes in turn, and one of them is recovered again.
+    ForkRecovered,
 }
 
 /// Its name in a plan.
