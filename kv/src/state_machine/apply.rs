@@ -339,7 +339,9 @@ impl KvStateMachine {
     /// Adds the newest version of a key.
     pub(super) fn insert(&mut self, versions: &Versions, row: Row) {
         self.meta.chain.row((&row).into());
-        self.unsaved_bytes += (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        let row_bytes = (row.key.len() + row.value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        self.unsaved_bytes += row_bytes;
+        self.unsaved_row_bytes += row_bytes;
         let replaced = versions.insert(&row);
         let file_bytes = file_bytes(versions, &row);
         self.shared.space().applied(&row, replaced, file_bytes);

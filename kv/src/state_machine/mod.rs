@@ -141,7 +141,9 @@ pub struct KvStateMachine {
     /// Whether users or roles changed since the last checkpoint began.
     is_auth_dirty: bool,
     unsaved_bytes: u64,
-    /// What was unsaved when the last checkpoint began.
+    /// The part of that which is rows. An entry that changes nothing makes a checkpoint due, but no snapshot larger.
+    unsaved_row_bytes: u64,
+    /// The rows that were unsaved when the last checkpoint began.
     frozen_bytes: u64,
     lost: Option<String>,
     /// Whether a server repairs damaged values, so that an entry can wait for one.
@@ -200,6 +202,7 @@ impl KvStateMachine {
             auth,
             is_auth_dirty: false,
             unsaved_bytes: 0,
+            unsaved_row_bytes: 0,
             frozen_bytes: 0,
             lost,
             expects_repairs: false,
@@ -262,6 +265,7 @@ impl KvStateMachine {
         self.sessions = Sessions::restore(self.limits, loaded.sessions);
         (self.auth, self.is_auth_dirty) = (loaded.auth, false);
         self.unsaved_bytes = 0;
+        self.unsaved_row_bytes = 0;
         let mut leases = Leases::new(loaded.leases, &loaded.versions.index, self.meta.revision);
         leases.set_paused(!self.meta.follow.takes_writes());
         self.shared.leases().replace(leases);
@@ -328,7 +332,8 @@ impl StateMachine for KvStateMachine {
             versions.frozen = Some(frozen.clone());
             (versions.blocks.clone(), frozen)
         };
-        self.frozen_bytes = std::mem::take(&mut self.unsaved_bytes);
+        self.unsaved_bytes = 0;
+        self.frozen_bytes = std::mem::take(&mut self.unsaved_row_bytes);
         self.shared.space().checkpoint_begun();
         let writer = BlockWriter::new(blocks.clone(), self.step_bytes, self.meta.version);
         Box::new(Checkpoint {
@@ -355,7 +360,9 @@ impl StateMachine for KvStateMachine {
             versions.blocks.sizes().live_bytes + if versions.frozen.is_some() { self.frozen_bytes } else { 0 }
         };
         let counts = self.shared.space();
-        Some(saved + self.unsaved_bytes + counts.responses.bytes + counts.users.bytes)
+        let unsaved =
+            if raft::mutant!("futile-log-grows-state") { self.unsaved_bytes } else { self.unsaved_row_bytes };
+        Some(saved + unsaved + counts.responses.bytes + counts.users.bytes)
     }
 
     fn linked_bytes(&self) -> u64 {

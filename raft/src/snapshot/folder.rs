@@ -1,5 +1,6 @@
 //! Inspects, stages, commits and removes the files in the directory of snapshots.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -104,8 +105,26 @@ impl Folder {
             state.staged
         };
         let path = folder.dir.join(format!("{number}-{}{STAGED_SUFFIX}", folder.links.last()));
-        let file = folder.disk.open(&path, OpenMode::CreateNew).during("create", &path)?;
+        let file = match folder.disk.open(&path, OpenMode::CreateNew) {
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && !crate::mutant!("deleted-snapshots-stop") =>
+            {
+                folder.create_again().and_then(|()| folder.disk.open(&path, OpenMode::CreateNew))
+            }
+            opened => opened,
+        };
+        let file = file.during("create", &path)?;
         Ok(Staged::new(Arc::clone(folder), path, file, meta.clone()))
+    }
+
+    /// An operator who needs space may delete the folder. The store has all that was in it.
+    fn create_again(&self) -> io::Result<()> {
+        let parent = self.dir.parent().unwrap_or(&self.dir);
+        // If the whole data directory is gone, the node must stop.
+        self.disk.sync_dir(parent)?;
+        tracing::warn!(dir = %self.dir.display(), "the folder of the snapshots was deleted, and is created again");
+        self.disk.create_dir_all(&self.dir)?;
+        self.disk.sync_dir(parent)
     }
 
     /// Renames a complete temporary file if it is newer than the newest snapshot, and removes older ones.

@@ -77,6 +77,20 @@ fn a_newer_snapshot_replaces_an_older_one() {
 }
 
 #[test]
+fn the_next_snapshot_is_written_although_the_folder_was_deleted() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("snapshots");
+    let snapshots = open(&dir).unwrap();
+    write(&snapshots, 1, &state(10));
+    std::fs::remove_dir_all(&dir).unwrap();
+    write(&snapshots, 2, &state(20));
+    assert_eq!(read(&snapshots).unwrap(), state(20));
+
+    std::fs::remove_dir_all(parent.path()).unwrap();
+    assert!(snapshots.create(&meta(3)).is_err(), "the data directory is not created again");
+}
+
+#[test]
 fn a_large_snapshot_stays_whole_while_it_is_read() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = open(root.path()).unwrap();

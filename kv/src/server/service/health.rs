@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::{NoAnswer, OBSTACLES, OWN_OBSTACLES};
 use super::{Api, Service};
-use crate::wire::{MemberRole, NodeReport, ServerReason};
+use crate::wire::{MemberRole, NodeReport, PeerReport, ServerReason};
 
 /// The pause before the leader is asked again how far a member has come.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -56,13 +56,15 @@ pub async fn health_reports(api: &Api) -> Reports {
 /// term, and cannot report to that term's leader then. So this asks them directly.
 pub async fn full_silent_members(api: &Api, leader: &NodeReport) -> Vec<NodeId> {
     let service = &api.service;
+    // A new leader takes all members for answering, until an election timeout has passed.
+    let is_silent = |peer: &PeerReport| !peer.answers || peer.matched == 0;
     let if_full = |id: NodeId| async move {
         let asking = service.survey_one(id, OWN_OBSTACLES);
         let answer = clock::timeout(&*service.local.clock, SILENT_MEMBER_TIMEOUT, asking).await.ok()?.ok()?;
         Answer::decode(&answer).health().has(Obstacle::ShortOfSpace).then_some(id)
     };
     let silent =
-        leader.peers.iter().filter(|peer| !peer.answers && !raft::mutant!("silent-full-member-no-alarm"));
+        leader.peers.iter().filter(|peer| is_silent(peer) && !raft::mutant!("silent-full-member-no-alarm"));
     join_all(silent.map(|peer| if_full(NodeId(peer.id)))).await.into_iter().flatten().collect()
 }
 

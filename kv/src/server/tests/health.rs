@@ -121,7 +121,7 @@ fn a_full_member_is_found_although_it_cannot_answer_a_new_leader() {
         api.cluster().transfer_leader(None).await.unwrap();
         let leader = api.monitor().leader_status().await.unwrap();
         let third = leader.peers.iter().find(|peer| peer.id == THIRD.0).unwrap();
-        assert_eq!((third.space, third.answers), (Space::Ample, false));
+        assert_eq!(third.space, Space::Ample, "the leader has not heard of it");
 
         // A busy machine may delay some answers.
         let mut found = Vec::new();

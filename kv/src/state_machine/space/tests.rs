@@ -165,6 +165,17 @@ fn the_size_of_a_snapshot_includes_the_values_of_a_running_checkpoint() {
 }
 
 #[test]
+fn a_command_that_changes_nothing_makes_no_snapshot_larger() {
+    let mut member = Member::with_values_of(0);
+    member.machine.begin_checkpoint().run().unwrap();
+    let before = member.machine.snapshot_bytes();
+    member.operate(delete("absent"));
+    assert_eq!(member.machine.snapshot_bytes(), before);
+    let _running = member.machine.begin_checkpoint();
+    assert_eq!(member.machine.snapshot_bytes(), before);
+}
+
+#[test]
 fn the_node_is_told_while_the_store_is_copied() {
     let mut member = Member::with_values_of(400);
     let in_many_steps = KvOptions { step_bytes: 4_000, ..member.options.clone() };
