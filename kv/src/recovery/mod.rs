@@ -197,7 +197,7 @@ pub enum RecoveryError {
         clusters: (u128, u128),
     },
     /// No survivor has a usable state or entry.
-    #[error("no entry can be read{}; restore a backup, unless another member still has its data", .damage.iter().map(|line| format!(": {line}")).collect::<String>())]
+    #[error("no entry can be read{}; restore a backup onto empty directories for all members, unless another member still has its data", .damage.iter().map(|line| format!(": {line}")).collect::<String>())]
     Nothing {
         /// The damaged files.
         damage: Vec<String>,

@@ -96,6 +96,11 @@ impl ProbeResponder {
             AcceptedNodes::Listening { last: Some(last) };
     }
 
+    /// What the others are told about this node.
+    pub(crate) fn context(&self) -> Bytes {
+        self.handshakes.context()
+    }
+
     /// Changes what the others are told about this node.
     pub(crate) fn set_context(&self, context: Bytes) {
         self.handshakes.set_context(context);

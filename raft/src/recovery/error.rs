@@ -62,8 +62,18 @@ pub enum RecoveryError {
         /// Their clusters.
         clusters: (u128, u128),
     },
+    /// Two survivors have committed different entries, so neither log contains the other's writes.
+    #[error(
+        "{} and {} have committed different entries, as after a disk was put back to an earlier state; `raftkv conflict` compares them; \
+         give only the directories of the side that is to go on",
+        .paths.0.display(), .paths.1.display()
+    )]
+    OtherHistory {
+        /// The directories.
+        paths: (PathBuf, PathBuf),
+    },
     /// No survivor has a usable state or entry.
-    #[error("no entry can be read{}; restore a backup, unless another member still has its data", .damage.iter().map(|line| format!(": {line}")).collect::<String>())]
+    #[error("no entry can be read{}; restore a backup onto empty directories for all members, unless another member still has its data", .damage.iter().map(|line| format!(": {line}")).collect::<String>())]
     Nothing {
         /// The damaged files.
         damage: Vec<String>,

@@ -79,6 +79,7 @@ pub(super) fn read_all<D: Recoverable>(
         progress(format_args!("reading {}", dir.path().display()));
         survivors.push(Survivor::read(dir)?);
     }
+    expect_one_history(&survivors)?;
     let mut needs_mending = false;
     for survivor in &survivors {
         needs_mending |= survivor.has_log_damage()?;
@@ -94,6 +95,22 @@ fn expect_no_partial_quarantine(dir: &impl Recoverable) -> Result<(), RecoveryEr
     let is_begun = dir.disk().exists(&dir.path().join(datadir::QUARANTINE_BEGUN)).unwrap_or(false);
     if is_begun && !crate::mutant!("recovers-partial-quarantine") {
         return Err(RecoveryError::PartlyQuarantined { path: dir.path().to_owned() });
+    }
+    Ok(())
+}
+
+fn expect_one_history<D: Recoverable>(survivors: &[Survivor<D>]) -> Result<(), RecoveryError> {
+    if survivors.len() < 2 || crate::mutant!("recovers-two-histories") {
+        return Ok(());
+    }
+    let mut earlier: Vec<(&Survivor<D>, Outline)> = Vec::new();
+    for survivor in survivors {
+        let outline = survivor.fingerprints(survivor.committed().max().unwrap_or_default());
+        if let Some((other, _)) = earlier.iter().find(|(_, its)| its.contradicts(&outline)) {
+            let paths = (other.dir.path().to_owned(), survivor.dir.path().to_owned());
+            return Err(RecoveryError::OtherHistory { paths });
+        }
+        earlier.push((survivor, outline));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a node without a cluster tells those who probe it.
+//! What a node that does not run yet tells those who probe it.
 //!
 //! The answer to a probe has no field for this, and its format is released. So an announcement is a prefix of the node's context, with
 //! which no name begins.
@@ -12,7 +12,7 @@ const HAS_SEEN_CLUSTER: &[u8] = b"\xffseen";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Announcement {
-    /// It is about to bootstrap a cluster of itself alone, from a backup.
+    /// It is about to bootstrap a cluster of itself alone, from a backup or by a recovery.
     BeginsAlone,
     /// It has seen a cluster that is silent now. That may have later writes than any backup.
     HasSeenCluster,

@@ -6,13 +6,13 @@ use std::path::Path;
 use super::PAUSE;
 use super::announcement::Announcement;
 use super::decide::{
-    Bootstrap, LifeCycle, List, LocalState, Objection, RecoveryClaim, StartOptions, Step, View,
+    Bootstrap, LifeCycle, List, LocalState, Objection, ProbedPeer, RecoveryClaim, StartOptions, Step, View,
 };
 use crate::clock::{self, Clock};
 use crate::core::{Configuration, LogId, NodeId};
 use crate::datadir::HaltMarker;
 use crate::disk::Disk;
-use crate::formation::{ProbeResponder, Prober};
+use crate::formation::{ProbeResponder, ProbeRound, Prober};
 use crate::identity::{self, Identity};
 
 /// A recovery that has yet to ask. It asks by address, because ids may have changed.
@@ -91,6 +91,7 @@ impl Preflight {
         loop {
             let round = prober.probe_all(&addresses).await;
             let mut view = View::new(LocalState::Recovering(claim.clone()), list.clone(), round.peers());
+            view.twin = responder.and_then(|responder| twin_in(&round, &claim, &responder.context()));
             view.rejections = round.rejections;
             view.is_called = responder.is_some_and(ProbeResponder::is_called);
             match life_cycle.step(&view) {
@@ -100,6 +101,15 @@ impl Preflight {
             }
         }
     }
+}
+
+/// Where another process has answered as a survivor. One of the addresses may lead to this process, which has `own_context`.
+fn twin_in(round: &ProbeRound, claim: &RecoveryClaim, own_context: &[u8]) -> Option<String> {
+    let is_survivor =
+        |peer: &ProbedPeer| peer.cluster == Some(claim.cluster) && claim.survivors.contains(&peer.id);
+    let (twin, _) =
+        round.answers.iter().find(|(peer, context)| is_survivor(peer) && context != own_context)?;
+    Some(twin.address.clone())
 }
 
 /// Where the other side has answered, if the member in `dir` has halted. Neither its log nor its flags need have these addresses. Blocks.

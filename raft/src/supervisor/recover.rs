@@ -205,8 +205,10 @@ impl Recoverer {
         // Reading the files takes long. Another member that is about to recover must find this one meanwhile. But
         // without a log it cannot start, so the others must not count on it, unless it turns out that it can recover.
         let mut responder = None;
+        // The seed tells its answer from that of a copy of it.
+        let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
         if self.has_log(&identity).await? {
-            responder = Some(self.respond(identity.clone(), Bytes::new()).await?);
+            responder = Some(self.respond(identity.clone(), context.clone()).await?);
         }
         let (prepared, opponents) = self.read_files(prepare).await?;
 
@@ -221,7 +223,7 @@ impl Recoverer {
         };
         let can_recover = prepared.as_ref().is_ok_and(|recovery| !recovery.has_loss());
         if can_recover && responder.is_none() {
-            responder = Some(self.respond(identity, Bytes::new()).await?);
+            responder = Some(self.respond(identity, context).await?);
         }
         let mut objection = None;
         if let Some(responder) = &responder {

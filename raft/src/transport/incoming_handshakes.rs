@@ -79,6 +79,10 @@ impl IncomingHandshakes {
     }
 
     /// Changes what this node says about itself.
+    pub(crate) fn context(&self) -> Bytes {
+        self.context.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     pub(crate) fn set_context(&self, context: Bytes) {
         *self.context.lock().unwrap_or_else(PoisonError::into_inner) = context;
     }
@@ -185,8 +189,7 @@ impl IncomingHandshakes {
         };
         let is_leaders_probe = hello.purpose == Purpose::Probe && hello.cluster.is_some();
         self.is_called.fetch_or(hello.purpose == Purpose::Messages || is_leaders_probe, Ordering::Relaxed);
-        let context = self.context.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let answer = judge(&self.local, &context, &accepted_nodes(hello.member), &hello, protocol);
+        let answer = judge(&self.local, &self.context(), &accepted_nodes(hello.member), &hello, protocol);
         let written = write_answer(&mut writer, &answer).await;
         if let Answer::Refuse(refusal) = &answer {
             self.log_refusal(&hello, remote, refusal);

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use raft::address;
 
 use super::{ClusterState, EtcdArgs, wrong};
-use crate::config::{ConfigError, read_text};
+use crate::config::{ConfigError, read_text, units};
 
 /// Whether the command line has one of the two flags with an empty value, as from a variable of a script that is not set.
 pub(crate) fn has_empty_list_flag(args: &[OsString]) -> bool {
@@ -15,8 +15,9 @@ pub(crate) fn has_empty_list_flag(args: &[OsString]) -> bool {
             && ["initial-cluster", "initial-cluster-file"].contains(&arg.trim_start_matches('-'))
     };
     let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
-    args.iter().filter_map(|arg| arg.strip_suffix('=')).any(is_list_flag)
-        || args.windows(2).any(|pair| matches!(pair, [flag, ""] if is_list_flag(flag)))
+    let is_empty_list = |flag: &str, value: &str| is_list_flag(flag) && units::items(value).next().is_none();
+    args.iter().filter_map(|arg| arg.split_once('=')).any(|(flag, value)| is_empty_list(flag, value))
+        || args.windows(2).any(|pair| is_empty_list(pair[0], pair[1]))
 }
 
 impl EtcdArgs {

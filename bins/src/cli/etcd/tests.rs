@@ -294,7 +294,7 @@ fn members_that_would_have_no_effect_are_refused() {
     };
     assert!(check("--name a", &["--initial-cluster="]).is_err());
     assert!(check("--name a", &["-initial-cluster-file", ""]).is_err());
-    assert!(check("--config-file f", &["--initial-cluster-file="]).is_err());
+    assert!(check("--config-file f", &["--initial-cluster= ,"]).is_err());
     assert!(serve("--config-file f --id 1").check_ids_have_effect().is_err());
     assert!(check("--name a", &["--initial-cluster-token="]).is_ok());
     assert!(check("--name a --initial-cluster-file f", &["--initial-cluster="]).is_ok());

@@ -30,6 +30,9 @@ impl LifeCycle {
             self.rejections.remove(&peer.address);
         }
 
+        if let Some(objection) = running_twin(view) {
+            return Step::Refuse { objection, is_shared: false };
+        }
         if let Some(objection) = already_recovered(own, view) {
             if is_successor_forced_too(own, view) {
                 return Step::Refuse { objection, is_shared: true };
@@ -164,6 +167,13 @@ fn ancestors<'a>(own: &'a RecoveryClaim, view: &'a View) -> impl Iterator<Item =
     view.sights.iter().filter(|peer| {
         peer.cluster.is_some_and(|its| supersedes(own.cluster, its)) && !mutant!("recover-ignores-parent")
     })
+}
+
+/// The operator has copied a survivor to all machines, and forces each. That would give several clusters. A twin that has not noticed this
+/// one goes on, so this one ends at once.
+fn running_twin(view: &View) -> Option<Objection> {
+    let address = view.twin.clone()?;
+    (!mutant!("forced-copies-recover")).then_some(Objection::Twin { address })
 }
 
 /// A second recovery of the same cluster would lack the writes since the first.

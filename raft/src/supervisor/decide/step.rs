@@ -142,6 +142,11 @@ pub enum Objection {
     },
     /// A member has tried to reach this one, but none answers at the known addresses.
     Called,
+    /// The same member runs, or is about to recover, from another copy of this data directory.
+    Twin {
+        /// Its address.
+        address: String,
+    },
     /// Another member, which runs as usual and is no claimant, has a more up-to-date log.
     SurvivorAhead {
         /// That member.
@@ -177,6 +182,9 @@ impl fmt::Display for Objection {
             }
             Self::Recovered { member, address } => {
                 write!(f, "member {} at {address} has recovered this cluster already", member.0)
+            }
+            Self::Twin { address } => {
+                write!(f, "the same member runs at {address}, from another copy of this data directory")
             }
             Self::SurvivorAhead { member, address } => write!(
                 f,

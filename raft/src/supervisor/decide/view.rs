@@ -91,6 +91,8 @@ pub struct View {
     /// Whether the list seems to be that of another cluster. While the member runs, that means that it has the address of none of
     /// its cluster's members.
     pub(crate) is_list_foreign: bool,
+    /// Before a recovery: the address of another process that answers as this member.
+    pub(crate) twin: Option<String>,
     pub(crate) rejections: Rejections,
     /// Why nothing has answered at each other address. Only messages use it.
     pub(crate) silences: BTreeMap<String, String>,
@@ -106,6 +108,7 @@ impl View {
             sights,
             is_called: false,
             is_list_foreign: false,
+            twin: None,
             rejections: Rejections::new(),
             silences: BTreeMap::new(),
         }

@@ -78,10 +78,52 @@ impl<S: Service> Operator<'_, S> {
             return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
         }
         self.expect_undisturbed(&order[1..])?;
+        if !has_list {
+            self.expect_no_common_recovery(&order[..2])?;
+        }
         self.wipe(&[first]);
         self.pods.set_list(first, pods::list(self.size));
         self.pods.set_clients(true);
-        self.pods.start(first);
+        self.start_all();
+        Ok(())
+    }
+
+    fn expect_no_common_recovery(&mut self, pods: &[usize]) -> Result<(), Failure> {
+        pods.iter().for_each(|pod| self.pods.stop(*pod));
+        match self.pods.recover(pods, self.random.next_u64(), None) {
+            Err(refusal) if refusal.contains("have committed different entries") => Ok(()),
+            outcome => Err(Failure::new(
+                NOTHING_DISCARDED,
+                format!("a recovery from two histories gives {outcome:?}"),
+            )),
+        }
+    }
+
+    /// The only survivor is copied, and both are forced at about the same time.
+    pub(super) async fn force_copies(&mut self) -> Result<(), Failure> {
+        let order = self.shuffled();
+        let twins = [order[0], order[1]];
+        self.stop_all();
+        self.wipe(&order[1..]);
+        self.keep_only(&order[..1]);
+        self.pods.swap_volume(twins[1], Some(self.pods.copy_volume(twins[0])));
+        let cluster = self.pods.cluster(twins[0]);
+        self.pods.allow_exit(COPY);
+        for pod in twins {
+            self.pods.configure(pod, |it| it.is_forced = true);
+            self.pods.start(pod);
+        }
+        let has_recovered = |pod: &usize| self.pods.cluster(*pod) != cluster;
+        let has_exited = |pod: &usize| self.pods.last_exit(*pod).is_some();
+        self.wait(ONE_PROCESS, || twins.iter().any(has_recovered) || twins.iter().any(has_exited)).await?;
+        if !twins.iter().any(has_exited) {
+            return Err(Failure::new(ONE_PROCESS, "a copy has recovered beside its twin".to_owned()));
+        }
+        self.stop_all();
+        twins.iter().for_each(|pod| self.pods.configure(*pod, |it| it.is_forced = false));
+        self.wipe(&twins[1..]);
+        self.recover(&twins[..1])?;
+        self.start_all();
         Ok(())
     }
 

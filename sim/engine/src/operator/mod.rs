@@ -146,6 +146,7 @@ impl<S: Service> Operator<'_, S> {
             Act::CopyRecovered => self.copy_recovered().await,
             Act::OldOnlyVoter => self.old_only_voter().await,
             Act::ForkRecovered => self.fork_recovered().await,
+            Act::ForceCopies => self.force_copies().await,
             Act::ForceStale => self.force_stale().await,
             Act::RecoverJoiner => self.recover_joiner().await,
             Act::StrayVolume => self.stray_volume().await,

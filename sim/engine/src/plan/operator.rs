@@ -109,6 +109,8 @@ pub enum Act {
     OldOnlyVoter,
     /// Two copies of a recovered member take writes in turn, and one of them is recovered again.
     ForkRecovered,
+    /// The only survivor is copied, and both copies are forced.
+    ForceCopies,
 }
 
 /// Its name in a plan.
