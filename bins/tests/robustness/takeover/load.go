@@ -377,25 +377,34 @@ func expectLargeDeleteCopied(machines []*machine) {
 
 // measureWayBack lets many clients write for two seconds, and measures how fast etcd gets their revisions.
 func measureWayBack(machines []*machine) {
-	own, hidden, ctx := connect("root", urls(machines, (*machine).ownURL)...), connect("root", machines[0].hiddenURL()), context.Background()
-	newest := func(client *clientv3.Client) int64 { return must(client.Get(ctx, "none")).Header.Revision }
-	first, began := newest(own), time.Now()
-	var writers sync.WaitGroup
-	for writer := range *burst {
-		writers.Go(func() {
-			for time.Since(began) < 2*time.Second {
-				must(own.Put(ctx, fmt.Sprint("burst/", writer), strings.Repeat("x", 1_000)))
-			}
-		})
-	}
-	writers.Wait()
-	last, from, ended := newest(own), newest(hidden), time.Now()
+	own, hidden := connect("root", urls(machines, (*machine).ownURL)...), connect("root", machines[0].hiddenURL())
+	rate := writeAtFullSpeed(own)
+	last, from, ended := newestRevision(own), newestRevision(hidden), time.Now()
 	retry("etcd catches up", func(context.Context) error {
-		if newest(hidden) < last {
+		if newestRevision(hidden) < last {
 			return errors.New("it is behind")
 		}
 		return nil
 	})
-	fmt.Printf("raftkv took %.0f writes per second; etcd then caught up with %.0f per second\n",
-		float64(last-first)/ended.Sub(began).Seconds(), float64(last-from)/time.Since(ended).Seconds())
+	fmt.Printf("raftkv took %.0f writes per second; etcd then caught up with %.0f per second, for %d revisions\n",
+		rate, float64(last-from)/time.Since(ended).Seconds(), last-from)
+}
+
+// writeAtFullSpeed lets the clients of a burst put values of 1,000 bytes for two seconds. It returns the revisions per second.
+func writeAtFullSpeed(client *clientv3.Client) float64 {
+	first, began := newestRevision(client), time.Now()
+	var writers sync.WaitGroup
+	for writer := range *burst {
+		writers.Go(func() {
+			for time.Since(began) < 2*time.Second {
+				must(client.Put(context.Background(), fmt.Sprint("burst/", writer), strings.Repeat("x", 1_000)))
+			}
+		})
+	}
+	writers.Wait()
+	return float64(newestRevision(client)-first) / time.Since(began).Seconds()
+}
+
+func newestRevision(client *clientv3.Client) int64 {
+	return must(client.Get(context.Background(), "none")).Header.Revision
 }

@@ -80,6 +80,9 @@ func testCuts(page page) {
 		m.startEtcd()
 	}
 	prepare(machines)
+	if *burst > 0 {
+		fmt.Printf("etcd alone took %.0f writes per second\n", writeAtFullSpeed(connect("root", urls(machines, (*machine).publicURL)...)))
+	}
 	api := startAPIServer(machines)
 	load := startLoad(machines, api)
 	var operator *operator

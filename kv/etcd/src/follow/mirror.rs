@@ -180,31 +180,38 @@ impl Follower {
                 granted.extend(self.mirror_lease(session, lease).await?.map(|ttl_ms| (lease, ttl_ms)));
             }
         }
-        let transaction = group.transaction(before);
-        let send = async |_| session.call(session.kv().txn(transaction.clone())).await;
+        let send = async |at| {
+            let (near, before) = group.around(at, before.as_ref());
+            (near, session.call(session.kv().txn(near.transaction(before))).await)
+        };
         let mut newest = None;
-        for answer in join_all((0..group.0.len()).map(send)).await {
-            let answer = answer.map_err(|status| match Refusal::of(&status) {
-                Some(Refusal::TooLarge | Refusal::DuplicateKey) => Halt::Diverged(Divergence::Refused {
-                    revision: first,
-                    reason: status.message().to_owned(),
-                }),
-                _ => status.into(),
-            })?;
-            let Some(revision) = group.carried_out(&answer) else { continue };
+        let mut refusal = None;
+        for (near, answer) in join_all((0..group.0.len()).map(send)).await {
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(status)
+                    if matches!(Refusal::of(&status), Some(Refusal::TooLarge | Refusal::DuplicateKey)) =>
+                {
+                    refusal = Some(status.message().to_owned());
+                    continue;
+                }
+                Err(status) => return Err(status.into()),
+            };
+            let Some(revision) = near.carried_out(&answer) else { continue };
             let has_same_number = number(answer.header.unwrap_or_default().revision) == revision;
             if !has_same_number && !raft::mutant!("foreign-write-unnoticed") {
                 return Err(Halt::Diverged(Divergence::ForeignWrite(revision)));
             }
             newest = newest.max(Some(revision));
         }
-        match newest {
-            Some(newest) => Ok(group.0.partition_point(|replay| replay.changes.revision <= newest)),
+        match (newest, refusal) {
+            (Some(newest), _) => Ok(group.0.partition_point(|replay| replay.changes.revision <= newest)),
+            (None, Some(reason)) => Err(Halt::Diverged(Divergence::Refused { revision: first, reason })),
             // The source is at the revision before, but has other keys.
-            None if session.newest().await? + 1 == first => {
+            (None, None) if session.newest().await? + 1 == first => {
                 Err(Halt::Diverged(Divergence::ForeignWrite(first - 1)))
             }
-            None => Err(format!("revision {first} had reached the source already").into()),
+            (None, None) => Err(format!("revision {first} had reached the source already").into()),
         }
     }
 

@@ -3,8 +3,9 @@
 //! etcd cannot make a write depend on its revision. So each revision has two conditions: that its own first key is still unchanged,
 //! and that a key of the revision before it, the *witness*, is written.
 //!
-//! etcd handles requests that arrive together in any order, and each one makes one revision at most. So a [`Group`] of revisions is
-//! one transaction that carries out whichever of them is next. It is sent once for each of them, all at once.
+//! So many revisions can be under way at once: one that comes too early fails, and changes nothing. But all later ones fail with it,
+//! and etcd often swaps requests that arrive together. So the transaction for a revision of a [`Group`] also has its neighbours, and
+//! carries out whichever of them is next.
 
 use bytes::Bytes;
 use kv::command::{KeyRange, Revision};
@@ -15,9 +16,12 @@ use crate::messages::header::signed;
 use crate::proto::etcdserverpb::{self as pb, compare, request_op, response_op};
 
 /// How many revisions a group has at most.
-pub(super) const GROUP_MAX: usize = 16;
-/// The source logs the whole group for each of its revisions, and keeps many entries of its log in memory.
-const GROUP_BYTES_MAX: usize = 16 << 10;
+pub(super) const GROUP_MAX: usize = 32;
+/// The neighbours that a transaction has. Each request that fails leaves the later ones a revision ahead, so most are earlier ones.
+const EARLIER_MAX: usize = 3;
+const LATER_MAX: usize = 1;
+/// A larger transaction has no neighbours. The source logs all of it, and keeps many entries of its log in memory.
+const NEIGHBOURS_BYTES_MAX: usize = 16 << 10;
 /// A revision with more steps is sent alone. If it has emptied a lease, it is replayed by revoking that.
 pub(super) const STEPS_MAX: usize = 8;
 /// The default of etcd's `--max-txn-ops`.
@@ -35,6 +39,22 @@ impl<'a> Group<'a> {
             count += 1;
         }
         Self(&replays[..count])
+    }
+
+    /// The revision at this position with its neighbours, and the witness before them. `before` is the one before the whole group.
+    pub(super) fn around(self, at: usize, before: Option<&pb::Compare>) -> (Self, Option<pb::Compare>) {
+        let mut near = at.saturating_sub(EARLIER_MAX)..self.0.len().min(at + LATER_MAX + 1);
+        if self.0[near.clone()].iter().map(|replay| replay.changes.bytes()).sum::<usize>()
+            > NEIGHBOURS_BYTES_MAX
+        {
+            near = at..at + 1;
+        }
+        let before = match self.0[..near.start].last() {
+            Some(_) if raft::mutant!("replay-unordered") => None,
+            Some(previous) => witness(&previous.changes),
+            None => before.cloned(),
+        };
+        (Self(&self.0[near]), before)
     }
 
     /// Tries the newest revision first. Its conditions can hold only after all earlier ones, whose own may hold again by then.
@@ -70,9 +90,7 @@ impl<'a> Group<'a> {
 }
 
 fn can_join(group: &[Replay], next: &Replay) -> bool {
-    let all = || group.iter().chain([next]);
-    let is_small = all().all(|replay| replay.changes.changes.len() <= STEPS_MAX)
-        && all().map(|replay| replay.changes.bytes()).sum::<usize>() <= GROUP_BYTES_MAX;
+    let is_small = group.iter().chain([next]).all(|replay| replay.changes.changes.len() <= STEPS_MAX);
     let has_witness = group.last().is_some_and(|last| witness(&last.changes).is_some());
     // The condition of the revision that has created the key would hold again, for a request that arrives late.
     let undoes_creation =
@@ -167,6 +185,41 @@ mod tests {
         assert_eq!(group_length(&Vec::from_iter((2..40).map(put))), GROUP_MAX);
         assert_eq!(group_length(&[put(2), replay(3, "old", 0, 0), put(4)]), 2, "a deletion is no witness");
         assert_eq!(group_length(&[replay(2, "new", 1, 0), put(3), replay(4, "new", 0, 0)]), 2);
-        assert_eq!(group_length(&[put(2), replay(3, "large", 2, GROUP_BYTES_MAX)]), 1);
+    }
+
+    /// Sends the transactions of a group in this order to a source at revision 1. Returns the revisions that it carries out.
+    fn carried_out(value_bytes: usize, order: &[usize]) -> Vec<Revision> {
+        const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+        let replays =
+            Vec::from_iter((2..).zip(KEYS).map(|(revision, key)| replay(revision, key, 1, value_bytes)));
+        let mut written = Vec::<Bytes>::new();
+        for at in order {
+            let (near, before) = Group(&replays).around(*at, None);
+            let revision_of =
+                |key: &Bytes| written.iter().position(|it| it == key).map_or(0, |at| at as Revision + 2);
+            let mut txn = Some(near.transaction(before));
+            while let Some(unmet) = txn.take_if(|txn| {
+                txn.compare.iter().any(|it| *it != has_revision(it.key.clone(), revision_of(&it.key)))
+            }) {
+                if let Some(request_op::Request::RequestTxn(next)) =
+                    unmet.failure.first().and_then(|it| it.request.clone())
+                {
+                    txn = Some(next);
+                }
+            }
+            written.extend(txn.and_then(|txn| Some(txn.compare.last()?.key.clone())));
+        }
+        written.iter().map(|key| replays.iter().find(|it| it.key == key).unwrap().changes.revision).collect()
+    }
+
+    #[test]
+    fn requests_that_the_source_swaps_make_no_revision_out_of_order() {
+        assert_eq!(carried_out(10, &[1, 0, 3, 2, 4, 6, 5, 7]), [2, 3, 4, 5, 6, 7, 8, 9]);
+        assert_eq!(carried_out(10, &[7, 0, 1, 2, 3, 4, 5, 6]), [2, 3, 4, 5, 6, 7, 8], "one was too early");
+        assert_eq!(
+            carried_out(NEIGHBOURS_BYTES_MAX, &[0, 1, 3, 2, 4]),
+            [2, 3, 4],
+            "large ones are sent alone"
+        );
     }
 }
