@@ -181,7 +181,7 @@ impl EtcdSettings {
         flags
     }
 
-    /// Says for each flag that has no effect in raftkv why.
+    /// Says for each flag that has no effect in raftkv, or not all of it, why.
     pub(crate) fn without_effect(&self) -> Vec<String> {
         let effects = effects_of_flags();
         let explain = |flag: &String| match effects.get(flag) {
@@ -191,7 +191,15 @@ impl EtcdSettings {
         };
         let explain_key =
             |key: &String| format!("{key:?} in etcd's file is left out: raftkv does not know it");
-        self.flags.keys().filter_map(explain).chain(self.unknown_keys.iter().map(explain_key)).collect()
+        let mut notes: Vec<_> = self.flags.keys().filter_map(explain).collect();
+        notes.extend(self.unknown_keys.iter().map(explain_key));
+        let request_bytes = self.get("max-request-bytes").and_then(|bytes| bytes.parse::<u64>().ok());
+        if request_bytes.is_some_and(|bytes| bytes > kv::internal::REQUEST_BYTES_CEILING) {
+            let note =
+                "etcd takes requests above 8 MiB, and raftkv does not; so a cut needs --accept-differences";
+            notes.push(note.to_owned());
+        }
+        notes
     }
 }
 
@@ -288,6 +296,15 @@ mod tests {
         );
         assert_eq!(found.get("data-dir"), Some("/srv/a.etcd"));
         assert_eq!(found.without_effect().len(), 2, "{:?}", found.without_effect());
+    }
+
+    #[test]
+    fn a_limit_that_raftkv_lowers_is_named() {
+        let notes = |bytes| {
+            settings(&format!("etcd --max-request-bytes={bytes}"), &[], Path::new("/")).without_effect()
+        };
+        assert!(notes(8 << 20).is_empty());
+        assert!(notes(10 << 20).concat().contains("above 8 MiB"));
     }
 
     #[test]

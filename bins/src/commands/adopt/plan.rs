@@ -93,12 +93,6 @@ impl Plan {
             // etcd refuses the one flag without the other.
             plan.changes.insert("advertise-client-urls".to_owned(), etcd.advertise_client_urls().join(","));
         }
-        let request_bytes = etcd.get("max-request-bytes").and_then(|bytes| bytes.parse::<u64>().ok());
-        if request_bytes.is_some_and(|bytes| bytes > kv::internal::REQUEST_BYTES_CEILING) {
-            let note =
-                "etcd takes requests above 8 MiB, and raftkv does not; so the cut needs --accept-differences";
-            plan.notes.push(note.to_owned());
-        }
         plan.add_progress_interval(etcd, &access.status.version);
         Ok(plan)
     }
