@@ -161,6 +161,10 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
     expect(&second, "promote --accept-loss", 0, "the revision jumps");
     expect(&second, "get k", 0, "3");
     expect(&second, "put k 4", 0, "");
+    // The recovery gives it another id.
+    first.start(&["--force-new-cluster"]);
+    expect(&first, "promote --accept-loss", 0, "takes writes");
+    wait_for(&second, "status", "takes writes too");
 }
 
 #[test]
@@ -235,12 +239,31 @@ fn a_copy_that_cannot_log_in_refuses_strangers() {
     wait_for(&copy, "status", "authentication failed");
     std::fs::write(&password_file, "p").unwrap();
     wait_for(&copy, "status", "the hashes were equal");
+    expect_no_lock_by_other_store(&first);
 
     let empty_copy = Single::started(&[&source(&first)]);
     let learner = format!(r#"{{"peerURLs": ["http://{}"], "isLearner": true}}"#, empty_copy.spare);
     let refusal = "until this cluster has the users of its source";
     assert!(empty_copy.post("cluster/member/add", "", &learner).body.contains(refusal));
     expect(&empty_copy, &format!("member add 2={0},{0} --learner --wait 0", empty_copy.spare), 2, refusal);
+}
+
+/// `locked` has authentication, and is at a wrong address in the `--source` of an open copy.
+fn expect_no_lock_by_other_store(locked: &Single) {
+    let open = Single::started(&[]);
+    // Together, these exceed the limit of a request.
+    for role in ["a", "b"].map(|letter| letter.repeat(900_000)) {
+        assert_eq!(open.post("auth/role/add", "", &json!({ "name": role }).to_string()).status, 200);
+    }
+    expect(&open, "put k 1", 0, "");
+    let both = format!("{},http://{}", source(&open), locked.client);
+    let mut copy = Single::started(&[&source(&open)]);
+    wait_for(&copy, "status", "the hashes were equal");
+    drop(open);
+    copy.start(&[&both]);
+    wait_for(&copy, "status", "correct --source");
+    expect(&copy, "promote --accept-loss", 0, "takes writes");
+    expect(&copy, "get k", 0, "1");
 }
 
 #[test]
@@ -266,7 +289,16 @@ fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
     wait_for(&old, "status", "start the side that is to take writes without --source");
     old.start(&[]);
     expect(&old, "put k 1", 0, "");
+    let through_front = Single::started(&[&format!("--source=http://{}", node.spare)]);
+    let beside_front = Single::started(&[&source(&old)]);
+    for standby in [&through_front, &beside_front] {
+        wait_for(standby, "status", "the hashes were equal");
+    }
     expect(&node, "cut --skip-address-check", 0, "takes writes");
+    expect(&node, "put k after-the-cut", 0, "");
+    wait_for(&through_front, "get k", "after-the-cut");
+    wait_for(&beside_front, "status", "has taken over from the source");
+    drop((through_front, beside_front));
     assert_eq!(old.post("auth/user/add", "", r#"{"name": "new", "password": "p"}"#).status, 200);
     expect(&node, "cut back", 2, "users have changed since the cut");
     expect(&node, "cut back --accept-differences --dry-run", 0, "");

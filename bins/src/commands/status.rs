@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use etcd::proto::raftkvpb::Concern;
 use kv::client::{ClientError, ClientReason};
 use kv::internal::cluster_health::{ClusterHealth, Tolerance, Writes, blank_reports};
-use kv::internal::health::{Ability, Obstacle};
+use kv::internal::health::{Ability, Health, Obstacle};
 use kv::wire::{Member, NodeReport, PeerReport};
 use raft::core::{NodeId, RoleName, Space};
 use raft::identity::ClusterId;
@@ -296,9 +296,7 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, healt
     }
     let Some(tolerance) = tolerance(answers, health) else { return text };
     for (member, health) in &health.members {
-        if let Some(why) = health.why_unhealthy() {
-            text.push_str(&format!("node {} is not healthy: it {why}\n", member.0));
-        }
+        text.extend(why_unhealthy(*member, health));
     }
     text.extend(unheard_by_leader(answers));
     for line in zones::remarks(&tolerance, conditions).into_iter().chain([tolerance.to_string()]) {
@@ -306,6 +304,15 @@ fn notes(answers: &[Answer], releases: &Releases, conditions: &Conditions, healt
         text.push('\n');
     }
     text
+}
+
+/// A line with the first reason why a member is not healthy. If it serves no clients, the line also says why.
+fn why_unhealthy(member: NodeId, health: &Health) -> Option<String> {
+    let why = health.why_unhealthy()?;
+    Some(match health.why_not_serving().filter(|other| *other != why) {
+        Some(other) => format!("node {} is not healthy: it {why}, and it {other}\n", member.0),
+        None => format!("node {} is not healthy: it {why}\n", member.0),
+    })
 }
 
 /// What the leader's voters tolerate.
@@ -474,6 +481,12 @@ mod tests {
         let text = table(&answers);
         assert_eq!(text.lines().count(), 4, "{text}");
         assert!(text.contains("node 2 is short of disk space (5.0 MiB free)\n"), "{text}");
+    }
+
+    #[test]
+    fn a_full_member_that_refuses_all_clients_is_reported_with_both() {
+        let line = why_unhealthy(NodeId(2), &Health::from_names(["short_of_space", "awaits_users"])).unwrap();
+        assert!(line.contains("too little disk space") && line.contains("refuses all clients"), "{line}");
     }
 
     #[test]

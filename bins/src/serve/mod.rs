@@ -397,6 +397,7 @@ async fn run_member(
         setup.server.front_end = setup.server.front_end.map(|make| Arc::clone(root).guard(make));
     }
     if let Some(following) = following {
+        setup.raft.command_bytes_max = follow::ENTRY_BYTES_MAX;
         if following.front.is_some() {
             setup.server.limits.connections_max =
                 setup.server.limits.connections_max.min(connections_max() / 3);

@@ -216,7 +216,7 @@ pub(super) async fn in_data(plan: &Plan, access: &Access) -> Result<Vec<Obstacle
         .await
         .map_err(Failure::NotDone)?;
 
-    let limit = as_served(&plan.settings)?.1.limits.request_bytes;
+    let limit = kv::internal::REQUEST_BYTES_CEILING;
     let found = etcd::database::visit(&disk, &path, |contents| {
         let mut largest = RevisionSize::default();
         let mut current = RevisionSize::default();

@@ -20,6 +20,11 @@ use crate::source::{self, parse_url};
 use comparison::Comparison;
 use guest_disk::GuestDisk;
 
+/// The largest entry of a member with a source: the largest request that any member takes, and room for its encoding.
+///
+/// A revision of the source is one entry, and so are all its users and roles. Neither is a request, so `--max-request-bytes` is no limit.
+pub(super) const ENTRY_BYTES_MAX: u64 = kv::internal::REQUEST_BYTES_CEILING + (128 << 10);
+
 /// The disk of a member with these flags.
 pub(super) fn disk(args: &FollowArgs) -> SharedDisk {
     if args.front_urls().is_empty() { Arc::new(RealDisk) } else { Arc::new(GuestDisk) }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use kv::command::{KeyValue, Revision};
 use kv::follow::{Batch, Change, Changes, Event, Step};
-use kv::internal::{ProposeError, REQUEST_BYTES_CEILING};
+use kv::internal::ProposeError;
 use raft::clock;
 use tonic::{Code, Streaming};
 
@@ -151,9 +151,8 @@ impl<'a> Copier<'a> {
 
 /// An entry has several revisions only while it is small. So a large one has only this revision.
 fn too_large(revision: Revision, bytes: u64) -> Problem {
-    let raise = if bytes <= REQUEST_BYTES_CEILING { "raise --max-request-bytes, or " } else { "" };
     Problem::Uncopyable(format!(
-        "revision {revision}, which has {bytes} bytes; {raise}delete or overwrite its keys in the source, and compact the source"
+        "revision {revision}, which has {bytes} bytes; delete or overwrite its keys in the source, and compact the source"
     ))
 }
 

@@ -53,6 +53,11 @@ const fn mark(cluster: u64, turn: u64) -> u64 {
     MARK << 40 | (cluster & 0xffff) << 24 | turn & 0xff_ffff
 }
 
+/// Whether a mark is one of this cluster's, from a turn before `turn`.
+fn is_earlier(lease: LeaseId, cluster: u64, turn: u64) -> bool {
+    (mark(cluster, 0)..mark(cluster, turn)).contains(&lease.get())
+}
+
 pub(super) async fn find_mark(session: &Session) -> Result<Option<LeaseId>, Problem> {
     Ok(session.leases().await?.into_iter().find(|lease| is_mark(*lease)))
 }
@@ -88,6 +93,12 @@ impl Follower {
         session.grant(mark, MARK_TTL_MS).await
     }
 
+    /// Whether the source has a mark from this turn or a later one, or from another cluster.
+    pub(super) async fn has_mark_from(&self, session: &Session, turn: u64) -> Result<bool, Problem> {
+        let leases = session.leases().await?;
+        Ok(leases.into_iter().any(|lease| is_mark(lease) && !is_earlier(lease, self.cluster(), turn)))
+    }
+
     /// Sets the mark unless the source has one. It may have been restored from a backup, or silent at a forced promotion.
     pub(super) async fn restore_mark(&self, session: &Session) -> Result<(), Problem> {
         let state = self.view().state;
@@ -97,7 +108,12 @@ impl Follower {
         if !is_outdated || raft::mutant!("mark-set-once") {
             return Ok(());
         }
-        if find_mark(session).await?.is_some() {
+        // A front that is cut off knows the marks of earlier turns, so those would not tell it of a forced promotion.
+        let is_marked = match state.phase {
+            Phase::TookOver => self.has_mark_from(session, state.turn).await?,
+            _ => find_mark(session).await?.is_some(),
+        };
+        if is_marked {
             self.may_have_missed_return.store(false, Ordering::Relaxed);
             return Ok(());
         }
@@ -109,7 +125,7 @@ impl Follower {
             return Ok(());
         }
         raft::sometimes!("follow/mark-restored");
-        tracing::warn!("the source has no mark, although this cluster takes the writes; setting it");
+        tracing::warn!("marking the source as outdated, because this cluster takes the writes");
         self.set_mark(session, state.turn).await
     }
 
@@ -125,12 +141,14 @@ impl Follower {
     }
 
     /// Gives this cluster the source's leases. `is_last`: the source has stopped changing, and this cluster has all its keys.
+    ///
+    /// Revokes this cluster's earlier marks, and returns whether the source has others.
     pub(super) async fn copy_leases(
         &self,
         session: &Session,
         turn: u64,
         is_last: bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<bool, Problem> {
         let own = self.api.follow().leases();
         let (marks, theirs): (BTreeSet<_>, BTreeSet<_>) =
             session.leases().await?.into_iter().partition(|it| is_mark(*it));
@@ -151,11 +169,12 @@ impl Follower {
             }
         }
         self.propose_leases(turn, changes).await?;
-        let earlier = mark(self.cluster(), 0)..mark(self.cluster(), turn);
-        for mark in marks.into_iter().filter(|mark| !is_last && earlier.contains(&mark.get())) {
+        let (earlier, others): (BTreeSet<_>, BTreeSet<_>) =
+            marks.into_iter().partition(|mark| is_earlier(*mark, self.cluster(), turn));
+        for mark in earlier.into_iter().filter(|_| !is_last) {
             session.revoke(mark).await?;
         }
-        Ok(())
+        Ok(!others.is_empty())
     }
 
     pub(super) async fn keep_alive(&self) -> Result<(), Problem> {

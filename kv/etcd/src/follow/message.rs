@@ -25,6 +25,8 @@ pub(super) enum Message {
     CheckLogin(AuthenticateRequest),
     /// The leader copies the source's users again. Release 0.3.0 refuses it.
     CopyUsers,
+    /// Tells the leader that the source has enabled authentication. Release 0.3.0 refuses it.
+    RefuseStrangers,
     /// Asks whether a front of this cluster answers at each of these URLs, from the member's machine. The answer is the id of the source's
     /// member behind its own front, in eight bytes, or empty without a front. Release 0.3.0 refuses it.
     CheckUrls(Vec<String>),
@@ -40,6 +42,7 @@ const FRONT_REPORT: u8 = 6;
 const CHECK_LOGIN: u8 = 7;
 const COPY_USERS: u8 = 8;
 const CHECK_URLS: u8 = 9;
+const REFUSE_STRANGERS: u8 = 10;
 
 impl Message {
     pub(super) fn encode(&self) -> Bytes {
@@ -49,6 +52,7 @@ impl Message {
             Self::CheckUrls(ref urls) => return [&[CHECK_URLS], urls.join(",").as_bytes()].concat().into(),
             Self::Report => (REPORT, 0),
             Self::CopyUsers => (COPY_USERS, 0),
+            Self::RefuseStrangers => (REFUSE_STRANGERS, 0),
             Self::Prepare { renews_leases } => (PREPARE, renews_leases.into()),
             Self::Drain { turn } => (DRAIN, turn),
             Self::CompareSettings => (COMPARE_SETTINGS, 0),
@@ -69,6 +73,7 @@ impl Message {
             COMPARE_SETTINGS => Self::CompareSettings,
             FRONT_REPORT => Self::FrontReport,
             COPY_USERS => Self::CopyUsers,
+            REFUSE_STRANGERS => Self::RefuseStrangers,
             CHECK_URLS => Self::CheckUrls(
                 str::from_utf8(&bytes).ok()?.split_terminator(',').map(str::to_owned).collect(),
             ),

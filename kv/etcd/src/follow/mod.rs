@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `copy`, `load` | proposes the source's revisions, from a watch or from a snapshot | the leader, while it follows |
 //! | `upkeep` | begins to follow; copies compactions | the leader |
+//! | `identity` | tells the source and its successor from other stores | each member |
 //! | `users` | copies the users | the leader |
 //! | `open_copy` | refuses strangers as soon as the source does | each member, while there is no authentication |
 //! | `hashes` | compares the two histories | the leader |
@@ -22,6 +23,7 @@ mod copy;
 mod cutover;
 mod front;
 mod hashes;
+mod identity;
 pub(crate) mod inspection;
 mod jobs;
 pub(crate) mod leases;
@@ -59,6 +61,7 @@ use tokio::sync::watch;
 pub(crate) use cutover::switch;
 pub(crate) use front::front_reports;
 pub use front::{Front, Secure};
+pub(crate) use identity::Succession;
 use message::Message;
 use problem::Problem;
 pub(crate) use report::report;
@@ -256,11 +259,6 @@ impl Follower {
         crate::cluster_id(self.api.monitor().member_state().cluster)
     }
 
-    /// A member of the source that has a majority.
-    async fn session(&self) -> Result<Session, Problem> {
-        self.setup.source.session(self.view().state.source).await
-    }
-
     /// Proposes an event, and fails if it has no effect.
     async fn decide(&self, turn: u64, event: Event) -> Result<(), Problem> {
         let is_done = self.api.follow().propose(&Step::InTurn(turn, event)).await?;
@@ -306,6 +304,7 @@ impl Follower {
                 return Ok(Vec::from_iter(self.setup.source.accepts_password(login).await.map(u8::from)));
             }
             Message::CopyUsers => _ = self.wants_snapshot.send_replace(true),
+            Message::RefuseStrangers => self.refuse_strangers().await?,
             Message::Prepare { renews_leases } => self.prepare(renews_leases).await?,
             Message::CheckUrls(urls) => {
                 return Ok(self

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kv::backup::REVISION_BUMP;
+use kv::command::Revision;
 use tonic::Code;
 
 use super::copy::open_watch;
@@ -37,44 +39,67 @@ impl Follower {
     }
 
     /// Reports a split brain. It does not close the source: a forced promotion may be a drill beside production.
+    ///
+    /// A recovery or a restore gives the source another id, and may leave only one of its machines. So any store but this cluster counts,
+    /// at any address.
     pub(super) async fn watch_old_source(&self) -> Result<(), Problem> {
         loop {
             // The way back may still have a write under way.
             self.sleep(PAUSE).await;
-            let _ = self.look_at_old_source().await;
-            self.notes().split_brain = None;
+            for (at, stranger) in self.setup.source.unchecked_sessions().iter().enumerate() {
+                let _ = self.look_at_old_source(at, stranger).await;
+                self.notes().split_brain = None;
+            }
         }
     }
 
-    /// Returns when the source takes no writes, or does not answer.
-    async fn look_at_old_source(&self) -> Result<(), Problem> {
-        let session = self.session().await?;
-        if self.setup.front.is_some() || session.report().await?.is_none() {
-            return self.report_puts(&session).await;
+    /// Returns when the store at this address takes no writes, or does not answer.
+    async fn look_at_old_source(&self, at: usize, stranger: &Session) -> Result<(), Problem> {
+        let is_other = |found| {
+            found != self.cluster()
+                && (!raft::mutant!("new-source-unwatched") || [0, found].contains(&self.view().state.source))
+        };
+        if self.setup.front.is_some() || stranger.report().await?.is_none() {
+            let session = self.setup.source.session_at(at, 0).await?;
+            return if is_other(session.cluster) { self.report_writes(&session).await } else { Ok(()) };
         }
-        while session.report().await?.is_some_and(|report| report.takes_writes) {
+        // raftkv tells this without a login, so it may have other passwords.
+        while stranger.report().await?.is_some_and(|report| report.takes_writes)
+            && stranger.cluster_for_stranger().await.is_some_and(is_other)
+        {
             self.note_split_brain(format!(
                 "the source at {} takes writes too; stop one of the two, and make it a standby with empty data directories",
-                session.endpoint.name()
+                stranger.endpoint.name()
             ));
             self.sleep(PAUSE).await;
         }
         Ok(())
     }
 
-    /// Deletions do not count, because the source's leases expire by themselves.
-    async fn report_puts(&self, session: &Session) -> Result<(), Problem> {
-        let first = session.revision + 1;
-        let (_call, mut responses) = open_watch(session, first, &[FilterType::Nodelete]).await?;
+    /// Reports what a forced promotion has left behind in the source, and new puts. New deletions do not count, because the source's
+    /// leases expire by themselves.
+    async fn report_writes(&self, session: &Session) -> Result<(), Problem> {
+        let uncopied = first_uncopied(self.view().state.gap_end, session.revision);
+        let advice = how_to_list_writes(session.endpoint.name(), uncopied.unwrap_or(session.revision + 1));
+        let (_call, mut responses) =
+            open_watch(session, session.revision + 1, &[FilterType::Nodelete]).await?;
+        let note_silence = || {
+            match uncopied {
+            Some(_) => self.note_split_brain(format!(
+                "the source has writes that this cluster lacks; {advice}. Take what you need, and stop the source"
+            )),
+            None => self.notes().split_brain = None,
+        }
+        };
+        note_silence();
         loop {
             match session.wait(REPORTED_FOR, responses.message()).await {
                 Ok(Some(response)) if response.canceled => return Ok(()),
                 Ok(Some(response)) if response.events.is_empty() => {}
                 Ok(Some(_)) => self.note_split_brain(format!(
-                    "clients still write to the source, and this cluster does not get their writes; {}",
-                    how_to_list_writes(session.endpoint.name(), first)
+                    "clients still write to the source, and this cluster does not get their writes; {advice}"
                 )),
-                Err(status) if status.code() == Code::DeadlineExceeded => self.notes().split_brain = None,
+                Err(status) if status.code() == Code::DeadlineExceeded => note_silence(),
                 Ok(None) | Err(_) => return Ok(()),
             }
         }
@@ -87,7 +112,28 @@ impl Follower {
     }
 }
 
+/// The first revision of a source at revision `theirs` that a forced promotion has skipped. Its jump ends at `gap_end`. Any other gap
+/// came from the source, which is beyond it.
+fn first_uncopied(gap_end: Revision, theirs: Revision) -> Option<Revision> {
+    let first = gap_end.checked_sub(REVISION_BUMP)? + 1;
+    ((first..gap_end).contains(&theirs) && !raft::mutant!("skipped-writes-unreported")).then_some(first)
+}
+
 /// Advice for writes that only the source has, from revision `first` on.
 pub(super) fn how_to_list_writes(source: &str, first: u64) -> String {
     format!("`etcdctl --endpoints={source} watch --prefix '' --rev={first}` shows them")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_revisions_that_a_forced_promotion_has_skipped_are_found() {
+        let forced_at_9 = 9 + REVISION_BUMP;
+        assert_eq!(first_uncopied(forced_at_9, 12), Some(10));
+        assert_eq!(first_uncopied(forced_at_9, 9), None);
+        assert_eq!(first_uncopied(forced_at_9, forced_at_9 + 5), None, "the source has made that jump");
+        assert_eq!(first_uncopied(9, 12), None);
+    }
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response};
+use http_body_util::{BodyStream, StreamBody};
 use kv::command::{LeaseId, Revision};
 use raft::clock::{self, BoxFuture, Monotonic, SharedClock};
 use tokio::sync::oneshot;
@@ -44,8 +45,14 @@ pub struct Endpoint {
     name: Arc<str>,
     call: Arc<Call>,
     token: Arc<Mutex<Option<HeaderValue>>>,
-    /// When it has last refused the password, and how.
-    refusal: Arc<Mutex<Option<(Monotonic, Status)>>>,
+    refusal: Arc<Mutex<Option<RefusedPassword>>>,
+}
+
+/// The last password that a member of the source has refused.
+struct RefusedPassword {
+    password: String,
+    at: Monotonic,
+    answer: Status,
 }
 
 impl Endpoint {
@@ -74,7 +81,7 @@ impl Endpoint {
         &self.name
     }
 
-    fn refusal(&self) -> MutexGuard<'_, Option<(Monotonic, Status)>> {
+    fn refusal(&self) -> MutexGuard<'_, Option<RefusedPassword>> {
         self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -97,8 +104,27 @@ impl Service<Request<Body>> for Endpoint {
         request.headers_mut().extend(token.map(|token| (http::HeaderName::from_static("token"), token)));
         // A member that is cut off then ends its streams.
         request.headers_mut().insert("hasleader", HeaderValue::from_static("true"));
-        (self.call)(request)
+        Box::pin(send(Arc::clone(&self.call), request))
     }
+}
+
+/// Sends a request, and once more if it fails before anything has read its body.
+///
+/// A site that is closed to writes ends each connection after a second. The client library notices that only with the next request,
+/// which then fails unsent. It must not call a promotion off.
+async fn send(call: Arc<Call>, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let (parts, body) = request.into_parts();
+    let unread = Arc::new(Mutex::new(Some(body)));
+    let take = move || unread.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let take_when_read = take.clone();
+    let frames = stream::once(async move { BodyStream::new(take_when_read().unwrap_or_default()) }).flatten();
+    let answer = call(Request::from_parts(parts.clone(), Body::new(StreamBody::new(frames)))).await;
+    if answer.is_err()
+        && let Some(body) = take()
+    {
+        return call(Request::from_parts(parts, body)).await;
+    }
+    answer
 }
 
 /// A store with etcd's API.
@@ -152,19 +178,22 @@ impl Source {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Repeats a recent refusal of the password. After an older one, the operator may have written a new password to its file.
-    fn prepare_login(&self, endpoint: &Endpoint) -> Result<(), Status> {
+    /// The login to try next, if there is a user. After a refusal, the operator may have written a new password to its file.
+    ///
+    /// Repeats the refusal instead, if it is recent and the password is still the same.
+    fn next_login(&self, endpoint: &Endpoint) -> Result<Option<pb::AuthenticateRequest>, Status> {
+        let mut login = self.login();
         let mut refusal = endpoint.refusal();
-        let Some((at, status)) = refusal.as_ref() else { return Ok(()) };
-        if self.clock.now().since(*at) < LOGIN_PAUSE {
-            return Err(status.clone());
+        if let Some((login, refused)) = login.as_mut().zip(refusal.as_ref()) {
+            if let Some(password) = self.read_password.as_ref().and_then(|read| read()) {
+                login.password = password;
+            }
+            if login.password == refused.password && self.clock.now().since(refused.at) < LOGIN_PAUSE {
+                return Err(refused.answer.clone());
+            }
         }
         *refusal = None;
-        let password = self.read_password.as_ref().and_then(|read| read());
-        if let Some((login, password)) = self.login().as_mut().zip(password) {
-            login.password = password;
-        }
-        Ok(())
+        Ok(login.clone())
     }
 
     pub(super) fn clock(&self) -> SharedClock {
@@ -173,9 +202,17 @@ impl Source {
 
     /// Any member that answers. It must be of this cluster, unless that is 0.
     pub(crate) async fn session(&self, cluster: u64) -> Result<Session, Problem> {
+        self.first_session(&|at| Box::pin(self.session_at(at, cluster))).await
+    }
+
+    /// Calls `open` with the position of each endpoint, until it succeeds. Begins with the one that has answered last.
+    pub(super) async fn first_session<'a>(
+        &self,
+        open: &(dyn Fn(usize) -> BoxFuture<'a, Result<Session, Problem>> + Sync),
+    ) -> Result<Session, Problem> {
         let (first, mut failures) = (self.preferred.load(Ordering::Relaxed), Vec::new());
         for at in (0..self.endpoints.len()).map(|step| (first + step) % self.endpoints.len()) {
-            match self.session_at(at, cluster).await {
+            match open(at).await {
                 Ok(session) => {
                     self.preferred.store(at, Ordering::Relaxed);
                     return Ok(session);
@@ -206,8 +243,8 @@ impl Source {
         let endpoint = self.endpoints.get(at).ok_or("the source has no endpoint")?;
         let mut session = self.unchecked_session(endpoint);
         let mut header = session.header().await;
-        // The source gives these two refusals in any order.
-        for _ in 0..2 {
+        // The source gives these two refusals in any order. A second login can have a new password.
+        for _ in 0..3 {
             header = match header {
                 Err(status) if is_not_current(&status) => {
                     session.is_current = false;
@@ -223,18 +260,25 @@ impl Source {
             // A restored etcd does not refuse a token from before, but waits until its log has reached that token's entry.
             endpoint.set_token(None);
         }
+        let found = match &header {
+            Ok(header) => Some(header.cluster_id),
+            // A gRPC proxy tells a stranger 0.
+            Err(status) if needs_login(status) && cluster != 0 => {
+                session.cluster_for_stranger().await.filter(|found| *found != 0)
+            }
+            Err(_) => None,
+        };
+        let endpoint = endpoint.name.to_string();
+        if let Some(found) = found.filter(|found| cluster != 0 && *found != cluster) {
+            return Err(Problem::OtherCluster { endpoint, found, expected: cluster });
+        }
         let header = header.map_err(|status| {
-            let endpoint = endpoint.name.to_string();
             if needs_login(&status) {
                 Problem::LoginRefused { endpoint, reason: status.message().to_owned() }
             } else {
                 Problem::Unreachable { endpoint, cause: cause(&status) }
             }
         })?;
-        if cluster != 0 && header.cluster_id != cluster {
-            let endpoint = endpoint.name.to_string();
-            return Err(Problem::OtherCluster { endpoint, found: header.cluster_id, expected: cluster });
-        }
         Ok(Session {
             cluster: header.cluster_id,
             member: header.member_id,
@@ -275,18 +319,22 @@ impl Source {
     }
 
     async fn log_in(&self, session: &Session) -> Result<(), Status> {
-        self.prepare_login(&session.endpoint)?;
-        let Some(login) = self.login().clone() else { return Ok(()) };
+        let Some(login) = self.next_login(&session.endpoint)? else { return Ok(()) };
         // Other calls go on with the old token, which this one must not have.
         let mut anonymous = AuthClient::new(session.endpoint.with_token(None));
-        match session.call(anonymous.authenticate(login)).await {
+        match session.call(anonymous.authenticate(login.clone())).await {
             Ok(answer) => session.endpoint.set_token(answer.token.parse().ok()),
             Err(status) if Refusal::of(&status) == Some(Refusal::AuthenticationDisabled) => {
                 session.endpoint.set_token(None)
             }
             Err(status) => {
                 if Refusal::of(&status) == Some(Refusal::WrongPassword) {
-                    *session.endpoint.refusal() = Some((self.clock.now(), status.clone()));
+                    let refused = RefusedPassword {
+                        password: login.password,
+                        at: self.clock.now(),
+                        answer: status.clone(),
+                    };
+                    *session.endpoint.refusal() = Some(refused);
                 }
                 return Err(status);
             }
@@ -450,6 +498,46 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn a_request_is_sent_again_only_if_its_body_was_not_read() {
+        let attempts = |reads_body: bool| {
+            let count = Arc::new(AtomicUsize::new(0));
+            let counted = Arc::clone(&count);
+            let call: Arc<Call> = Arc::new(move |request| {
+                counted.fetch_add(1, Ordering::Relaxed);
+                if reads_body {
+                    BodyStream::new(request.into_body()).next().now_or_never();
+                }
+                Box::pin(std::future::ready(Err(Status::unavailable("connection closed"))))
+            });
+            assert!(send(call, Request::new(Body::empty())).now_or_never().unwrap().is_err());
+            count.load(Ordering::Relaxed)
+        };
+        assert_eq!([attempts(false), attempts(true)], [2, 1]);
+    }
+
+    #[test]
+    fn only_the_password_that_was_refused_waits_for_its_next_login() {
+        let endpoint = Endpoint {
+            name: "source".into(),
+            call: Arc::new(|_| Box::pin(std::future::pending())),
+            token: Arc::default(),
+            refusal: Arc::default(),
+        };
+        let mut source =
+            Source::new(Vec::new(), Arc::new(clock::RealClock)).with_user("root".into(), "old".into());
+        let mut next_password = |in_file: &'static str| {
+            source.read_password = Some(Box::new(|| Some(in_file.to_owned())));
+            source.next_login(&endpoint).ok().flatten().map(|login| login.password)
+        };
+        assert_eq!(next_password("new").as_deref(), Some("old"), "the file may be ahead of the source");
+        let at = clock::Clock::now(&clock::RealClock);
+        *endpoint.refusal() =
+            Some(RefusedPassword { password: "old".into(), at, answer: Status::unknown("") });
+        assert_eq!(next_password("old"), None);
+        assert_eq!(next_password("new").as_deref(), Some("new"));
+    }
 
     #[test]
     fn the_requests_of_a_call_end_when_it_is_dropped() {

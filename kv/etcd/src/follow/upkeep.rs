@@ -22,7 +22,16 @@ const LEASE_POLLS: u64 = 5;
 /// A leader that has not reached the source for this long looks for a member that does.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-const BOTH_EMPTY: &str = "the source is empty and has a source itself; start the side that is to take writes without --source until it has a key";
+const BOTH_EMPTY: &str = "the source is empty and has a source itself; run `raftkv promote` there, or start the side that is to take \
+    writes without --source until it has a key";
+
+const SOURCE_WAS_CUT: &str = "a cluster of raftkv has taken over from the source, so the source may lack writes; give --source the \
+    addresses of that cluster, or of its fronts";
+
+/// Whether a cluster of raftkv is empty, and waits for a source of its own.
+pub(super) const fn awaits_source(report: &FollowReport) -> bool {
+    report.has_source && report.turn == 0 && report.revision == 1 && report.fenced_by == 0
+}
 
 impl Session {
     /// `None` unless the source is a cluster of raftkv that can have a standby.
@@ -57,7 +66,7 @@ impl Follower {
                 Err(problem)
                     if problem.is_unreachable()
                         && view.state.fence.is_none()
-                        && self.is_source_an_empty_copy().await =>
+                        && self.empty_source().await.is_some() =>
                 {
                     return Err(BOTH_EMPTY.into());
                 }
@@ -71,7 +80,7 @@ impl Follower {
                 (Some(fence), report) => {
                     report.is_some_and(|it| it.phase == "took_over" && it.turn == fence.turn + 1)
                 }
-                (None, Some(report)) if report.has_source && report.turn == 0 && report.revision == 1 => {
+                (None, Some(report)) if awaits_source(&report) => {
                     return Err(BOTH_EMPTY.into());
                 }
                 (None, _) => {
@@ -88,10 +97,15 @@ impl Follower {
         }
     }
 
-    /// Such a source may follow this cluster. It answers no linearizable read then, because neither side takes writes.
-    async fn is_source_an_empty_copy(&self) -> bool {
-        let Some(session) = self.setup.source.unchecked_sessions().into_iter().next() else { return false };
-        matches!(session.report().await, Ok(Some(report)) if report.has_source && report.revision == 1)
+    /// A member of a source that is empty, and has a source itself. That may be this cluster. It answers no linearizable read then,
+    /// because neither side takes writes.
+    pub(super) async fn empty_source(&self) -> Option<(Session, FollowReport)> {
+        for session in self.setup.source.unchecked_sessions() {
+            if let Ok(report) = session.report().await {
+                return report.filter(|it| it.has_source && it.revision == 1).map(|it| (session, it));
+            }
+        }
+        None
     }
 
     pub(super) async fn poll(&self) -> Result<(), Problem> {
@@ -103,6 +117,7 @@ impl Follower {
                 .fence(FenceRequest { by: self.cluster(), turn: state.turn, lift: true })
                 .await?;
         }
+        let mut was_cut = false;
         for round in 0.. {
             let view = self.view();
             let session = self.session().await?;
@@ -110,14 +125,18 @@ impl Follower {
             if view.state.users.is_some() && !view.state.is_loading(view.revision) {
                 self.copy_compaction(&session, state.turn).await?;
                 if round % LEASE_POLLS == 0 {
-                    self.copy_leases(&session, state.turn, false).await?;
+                    was_cut = self.copy_leases(&session, state.turn, false).await?;
                 }
                 self.poll_users(&session).await?;
             }
             if !session.is_current {
                 return Err("the source takes no writes itself, so another store may have newer ones".into());
             }
-            self.note_success(POLL);
+            if was_cut && !raft::mutant!("cut-source-trusted") {
+                self.note_problem(POLL, &SOURCE_WAS_CUT.into());
+            } else {
+                self.note_success(POLL);
+            }
             self.sleep(raft::drawn!(POLL_PAUSE, 100)).await;
         }
         Ok(())

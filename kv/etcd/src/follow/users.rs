@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv::auth::Auth;
-use kv::follow::{Event, Phase};
-use kv::internal::{Recipient, ask_agent};
+use kv::follow::{Event, Phase, Step};
+use kv::internal::{ProposeError, Recipient, ask_agent};
 use kv::server::{Api, FollowView};
 use prost::Message as _;
 use raft::clock::Monotonic;
@@ -133,12 +133,6 @@ impl Session {
         })
     }
 
-    /// The cluster id at this address, if it shows that without a login.
-    pub(super) async fn cluster_for_stranger(&self) -> Option<u64> {
-        let mut client = KvClient::new(self.endpoint.with_token(None));
-        Some(self.call(client.range(probe(0, true))).await.ok()?.header?.cluster_id)
-    }
-
     /// Needs no login, and writes nothing to the source's log. With TLS, this member's certificate may stand for `root`, so that a read shows nothing.
     pub(super) async fn has_authentication(&self) -> Result<bool, Problem> {
         let has_tls = self.endpoint.name().starts_with("https");
@@ -256,10 +250,18 @@ impl Follower {
         let has_them = view.state.phase == Phase::Following
             && self.view().state.users == Some(identity)
             && self.api.access().auth_of_member().await.is_ok_and(|own| is_copy(&own, source));
-        if !has_them {
-            self.decide(view.state.turn, Event::Users(Box::new(source.clone()), identity)).await?;
+        if has_them {
+            return Ok(());
         }
-        Ok(())
+        let step = Step::InTurn(view.state.turn, Event::Users(Box::new(source.clone()), identity));
+        match kv::internal::propose_step(&self.api, &step).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Problem::TurnEnded),
+            Err(ProposeError::TooLarge { bytes, limit }) => Err(Problem::Uncopyable(format!(
+                "the source's users and roles, which have {bytes} bytes; delete some there, until they have at most {limit}"
+            ))),
+            Err(error) => Err(error.to_string().into()),
+        }
     }
 }
 

@@ -20,7 +20,12 @@ impl follow_server::Follow for Follow {
         if request.get_ref().confirmed {
             self.0.follow().confirmed().await.map_err(Status::unavailable)?;
         }
-        Ok(Response::new(follow::report(&self.0).await))
+        let mut response = Response::new(follow::report(&self.0).await);
+        if let Some(succession) = self.0.follow().view().and_then(|view| follow::Succession::of(&view.state))
+        {
+            succession.write_to(response.metadata_mut());
+        }
+        Ok(response)
     }
 
     async fn switch(&self, request: Request<SwitchRequest>) -> Result<Response<SwitchResponse>, Status> {

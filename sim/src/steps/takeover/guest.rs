@@ -103,17 +103,33 @@ impl Operator {
     ) -> Result<(), Failure> {
         let host = self.random().range(copy.clone());
         let is_cut_off = self.draws("a member of the copy is cut off", 400);
+        let is_only_witness = !is_cut_off && self.draws("one member of the copy reaches the source", 400);
+        let others = || copy.clone().filter(|other| *other != host);
         if is_cut_off {
             self.note(&format!("{} is cut off from the other members", name(host)));
-            for other in copy.filter(|other| *other != host) {
-                self.sites.network.cut(host, other);
-                self.sites.network.cut(other, host);
-            }
+            self.sites.separate(host, copy.clone());
+        } else if is_only_witness {
+            self.note(&format!("only {} reaches the source", name(host)));
+            others().for_each(|other| self.sites.separate(other, source.clone()));
         }
         self.note("the source enables authentication");
         self.enable_authentication(source.clone()).await?;
-        let mut kv = KvClient::new(self.member_of(source));
+        let mut kv = KvClient::new(self.member_of(source.clone()));
         let _ = self.client.call(kv.put(put(SECRET, "", 0))).await;
+        self.expect_stranger_refused(host, is_cut_off || is_only_witness).await?;
+        if is_only_witness {
+            self.note("the source is lost");
+            self.sites.separate(host, source);
+            for other in others() {
+                self.expect_stranger_refused(other, false).await?;
+            }
+        }
+        self.sites.network.heal_all();
+        Ok(())
+    }
+
+    /// `may_lack_entry`: the member may refuse all clients, because the entry that enables authentication has not reached it.
+    async fn expect_stranger_refused(&mut self, host: usize, may_lack_entry: bool) -> Result<(), Failure> {
         let is_shown = self
             .until(STRANGERS, async |this| {
                 for _ in 0..20 {
@@ -124,7 +140,7 @@ impl Operator {
                     match this.client.call(stranger.range(read)).await {
                         Ok(found) if !found.kvs.is_empty() => return Ok(true),
                         Err(status) if status.message().ends_with("user name is empty") => return Ok(false),
-                        Err(status) if is_cut_off && status.message().ends_with("invalid auth token") => {
+                        Err(status) if may_lack_entry && status.message().ends_with("invalid auth token") => {
                             return Ok(false);
                         }
                         _ => this.sites.context.time.sleep(20 * MILLISECOND).await,
@@ -133,7 +149,6 @@ impl Operator {
                 Err(format!("{} does not refuse a client without a user", name(host)))
             })
             .await?;
-        self.sites.network.heal_all();
         if is_shown {
             return Err(Failure::new(
                 STRANGERS,

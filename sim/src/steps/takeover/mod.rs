@@ -9,10 +9,11 @@
 //! - The copy is a harmless guest (`guest`).
 //! - A copy that is recovered takes no writes until it is promoted.
 //! - Both sides have equal hashes and the same users.
-//! - A promotion without the source loses only what its plan names, and uses no revision again.
+//! - A promotion without the source loses only what its plan names, and uses no revision again (`forced`).
 
 mod clients;
 mod difference;
+mod forced;
 mod guest;
 mod keyless_lease;
 mod ledger;
@@ -45,13 +46,12 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 use crate::workload::grpc::{self, Channel};
-use clients::{Client, put, revision};
+use clients::{Client, put};
 use sites::{ALL, CLIENTS, Layout, NEW, OLD, Sites, Volume, name, own_address};
 
 const SUCCEEDS: &str = "a switch succeeds when nothing fails";
 const REFUSED: &str = "a switch that would lose writes is refused";
 const EQUAL: &str = "both sides of a switch are equal";
-const FORCED: &str = "a forced promotion keeps to its plan";
 
 const KEEPS: &str = "a copy stops following a source that has lost revisions";
 const LISTED: &str = "the list of members names the fronts while the way back is open";
@@ -64,10 +64,11 @@ pub(super) async fn run(
     OperatorStep { act, seed }: OperatorStep,
 ) -> Result<(), Failure> {
     let (mut random, has_fronts) = (Random::new(seed), act == Act::TakeOver);
+    let lacks_front = has_fronts && random.chance(50);
     let layout = Layout {
         has_fronts,
-        lacks_front: has_fronts && random.chance(50),
-        shares_url: Random::stream(seed, "a shared URL").chance(500),
+        lacks_front,
+        shares_url: Random::stream(seed, "a shared URL").chance(if lacks_front { 500 } else { 100 }),
         is_local: has_fronts && random.chance(400),
     };
     context.note(&format!("the operator's step: {act}, with {layout:?}"));
@@ -133,6 +134,9 @@ impl Operator {
 
     async fn run(&mut self, host: &madsim::runtime::NodeHandle) -> Result<(), Failure> {
         OLD.for_each(|host| self.sites.start(host));
+        if !self.sites.layout.has_fronts && self.draws("two empty sites", 100) {
+            Box::pin(self.promote_empty_site()).await?;
+        }
         self.fill().await?;
         self.finish_upgrade().await?;
         let backups: Vec<_> = OLD.map(|host| self.sites.copy_volume(host)).collect();
@@ -150,6 +154,9 @@ impl Operator {
             self.expect_equal().await?;
         }
         match self.sites.layout.has_fronts {
+            true if is_whole && !self.sites.layout.lacks_front && self.draws("a lone front", 200) => {
+                Box::pin(self.force_beside_lone_front()).await
+            }
             true if is_whole => Box::pin(self.roll_back(backups)).await,
             true => Ok(()),
             false => Box::pin(self.lose_site()).await,
@@ -187,8 +194,9 @@ impl Operator {
                 (ClusterClient::new(this.member_of(NEW)), pb::MemberListRequest { linearizable: true });
             let listed =
                 this.client.call(cluster.member_list(request)).await.map_err(|status| status.to_string())?;
-            let urls: Vec<_> = listed.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-            let is_right = urls.len() == NEW.len() && urls.iter().all(|url| url.ends_with(":front"));
+            let urls: Vec<_> = listed.members.into_iter().map(|member| member.client_ur_ls).collect();
+            let is_right = urls.len() == NEW.len()
+                && urls.iter().all(|urls| matches!(&urls[..], [url] if url.ends_with(":front")));
             if is_right || (!has_finished && this.report(NEW).await?.phase == "took_over") {
                 Ok(())
             } else {
@@ -353,9 +361,7 @@ impl Operator {
                 sites.context.time.sleep(MILLISECOND).await;
             }
             sites.context.note(&format!("{} is cut off from the other members", name(host)));
-            NEW.filter(|other| *other != host)
-                .flat_map(|other| [(host, other), (other, host)])
-                .for_each(|(from, to)| sites.network.cut(from, to));
+            sites.separate(host, NEW);
         });
         let _ = self.command(NEW, action, false).await;
         cutting.abort();
@@ -567,56 +573,6 @@ impl Operator {
         })
         .await
     }
-
-    /// The site that takes writes is cut off, takes some more, and is lost. The copy may lose its majority too.
-    async fn lose_site(&mut self) -> Result<(), Failure> {
-        let (mut copy, source) = if ROUNDS.is_multiple_of(2) { (NEW, OLD) } else { (OLD, NEW) };
-        let kept = self.until(FORCED, async |this| this.report(copy.clone()).await).await?.revision;
-        copy.clone().for_each(|one| source.clone().for_each(|other| self.sites.network.cut(other, one)));
-        self.write_and_compact(source.clone()).await;
-        source.for_each(|host| self.sites.stop(host));
-        let mut promise = format!("up to revision {kept};");
-        if let Some(survivor) = self.sites.leader(copy.clone()).filter(|_| self.random().chance(400)) {
-            std::mem::replace(&mut copy, survivor..survivor + 1).for_each(|host| self.sites.stop(host));
-            let recovered = self.sites.recover(survivor, self.client.random.next_u64());
-            recovered.map_err(|error| Failure::new(FORCED, format!("the recovery fails: {error}")))?;
-            self.sites.start(survivor);
-            if self.until(FORCED, async |this| this.report(copy.clone()).await).await?.takes_writes {
-                return Err(Failure::new(
-                    FORCED,
-                    "a copy takes writes after a recovery, without a promotion",
-                ));
-            }
-            promise = "all that it had not copied".to_owned();
-        }
-        let plan = self
-            .until(FORCED, async |this| {
-                let response = this.command(copy.clone(), Action::Promote, false).await?;
-                if response.outcome() == Outcome::NeedsConsent {
-                    Ok(response.lines.join("; "))
-                } else {
-                    Err(format!("{response:?}"))
-                }
-            })
-            .await?;
-        let written = self
-            .until(FORCED, async |this| {
-                this.command(copy.clone(), Action::Promote, true).await?;
-                let mut kv = KvClient::new(this.member_of(copy.clone()));
-                this.client.call(kv.put(put("after", "", 0))).await.map_err(|status| status.to_string())
-            })
-            .await?;
-        let (first, newest) = (revision(written.header), self.client.ledger.lock().newest);
-        if first <= newest.max(kept.cast_signed() + 1) || !plan.contains(&promise) {
-            return Err(Failure::new(
-                FORCED,
-                format!(
-                    "the copy had {kept} of {newest} revisions, and goes on with {first}; the plan: {plan}"
-                ),
-            ));
-        }
-        Ok(())
-    }
 }
 
 /// Brings one to three faults on the machines, most of them when `site` begins a switch or loads a snapshot. Then heals them all.
@@ -651,9 +607,7 @@ async fn disturb(sites: Sites, site: Range<usize>, mut random: Random) {
             1 => sites.set_paused(host, true),
             2 => others.for_each(|other| network.reset(host, other, true)),
             3 => others.filter(|other| *other != host).for_each(|other| network.cut(other, host)),
-            _ => others.filter(|other| *other != host).for_each(|other| {
-                [(host, other), (other, host)].into_iter().for_each(|(from, to)| network.cut(from, to))
-            }),
+            _ => sites.separate(host, others),
         }
         time.sleep(random.exponential(700 * MILLISECOND).min(6 * SECOND)).await;
         if random.chance(700) {

@@ -50,7 +50,7 @@ pub(super) struct Layout {
     pub(super) has_fronts: bool,
     /// Whether the operator has forgotten the front for the first old member.
     pub(super) lacks_front: bool,
-    /// Whether that member advertises the front of the second one, as if all shared a load balancer.
+    /// Whether the first old member advertises the front of the second one, as if all shared a load balancer.
     pub(super) shares_url: bool,
     /// Whether each new member knows only the old one beside it.
     pub(super) is_local: bool,
@@ -63,7 +63,7 @@ impl Layout {
             return own_address(host);
         }
         match host {
-            0 if self.lacks_front && self.shares_url => format!("{}:front", name(NEW.start + 1)),
+            0 if self.shares_url => format!("{}:front", name(NEW.start + 1)),
             0 if self.lacks_front => own_address(host),
             _ => format!("{}:front", name(NEW.start + host)),
         }
@@ -188,6 +188,14 @@ impl Sites {
         self.stop(host);
         self.state.lock().1[host].has_source = true;
         self.start(host);
+    }
+
+    /// Cuts the links between a machine and some others, in both directions.
+    pub(super) fn separate(&self, host: usize, others: Range<usize>) {
+        for other in others.filter(|other| *other != host) {
+            self.network.cut(host, other);
+            self.network.cut(other, host);
+        }
     }
 
     pub(super) fn set_paused(&self, host: usize, is_paused: bool) {

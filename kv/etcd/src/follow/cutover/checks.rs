@@ -1,6 +1,6 @@
 //! Looks for obstacles to a cutover, while clients still write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,9 @@ use crate::proto::raftkvpb::SwitchRequest;
 /// The other side must be able to catch up within this time before a cutover begins.
 const LAG_MAX: Duration = Duration::from_millis(500);
 
+/// For members of the source, by their ids: the member of this cluster whose front stands before it.
+type FrontsBefore = BTreeMap<u64, NodeId>;
+
 impl Follower {
     /// Returns the source's client URLs, each with the member whose front stands there.
     pub(super) async fn check_cut(
@@ -34,14 +37,17 @@ impl Follower {
             return Err(Obstacle::LeaderHasNoFront);
         }
         let members = self.expect_members_ready(false).await?;
-        let fronts = if checks_addresses {
-            let fronts = self.expect_fronts(&advertised, &members).await?;
-            self.expect_fronts_behind_shared_urls(&of_source, &fronts, &members).await?;
-            fronts
+        let (found, before) = if checks_addresses {
+            let found = self.expect_fronts(&advertised, &members).await?;
+            let before = self.expect_fronts_behind_shared_urls(&of_source, &found, &members).await?;
+            (found, before)
         } else {
             self.expect_no_stray_front(&advertised, &members).await?;
-            advertised.into_iter().map(|url| (self.own_id(), url)).collect()
+            let found = advertised.into_iter().map(|url| (self.own_id(), url)).collect();
+            // Members of release 0.3.0 do not tell that.
+            (found, self.fronts_before_source(&members, Vec::new()).await.unwrap_or_default())
         };
+        let fronts = assign_urls(&of_source, found, &before);
         expect_no_alarm(session).await?;
         self.expect_current_copy(session).await?;
         // For a cut, `accept_loss` accepts the differences.
@@ -114,13 +120,13 @@ impl Follower {
     }
 
     /// The URLs of several members of the source can lead this member to the same front, as `localhost` or a load balancer does.
-    /// So each member tries it, and each of those must be behind the front of some member.
+    /// So each member tries it, and each of those must be behind the front of some member. Without such URLs, the result is empty.
     async fn expect_fronts_behind_shared_urls(
         &self,
         of_source: &[pb::Member],
         fronts: &[(NodeId, String)],
         members: &[NodeId],
-    ) -> Result<(), Obstacle> {
+    ) -> Result<FrontsBefore, Obstacle> {
         let leads_to =
             |url: &String, front: NodeId| fronts.iter().any(|(at, found)| *at == front && found == url);
         let members_at = |front| {
@@ -130,22 +136,35 @@ impl Follower {
             |url: &String| fronts.iter().any(|(front, found)| found == url && members_at(*front) > 1);
         let sharing: Vec<_> = of_source.iter().filter(|it| it.client_ur_ls.iter().any(is_shared)).collect();
         if sharing.is_empty() || raft::mutant!("shared-url-trusted") {
-            return Ok(());
+            return Ok(FrontsBefore::new());
         }
         // The others may be meant for one machine only.
         let is_of_several =
             |url: &&String| sharing.iter().filter(|it| it.client_ur_ls.contains(url)).count() > 1;
         let urls: BTreeSet<String> =
             sharing.iter().flat_map(|it| &it.client_ur_ls).filter(is_of_several).cloned().collect();
-        let answers = self.ask_all(members, Message::CheckUrls(Vec::from_iter(urls))).await;
-        let behind_fronts =
-            answers.map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;
-        let has_front =
-            |member: &pb::Member| behind_fronts.iter().any(|id| id[..] == member.id.to_be_bytes());
-        match sharing.into_iter().find(|member| !has_front(member)) {
+        let before = self.fronts_before_source(members, Vec::from_iter(urls)).await?;
+        match sharing.into_iter().find(|member| !before.contains_key(&member.id)) {
             Some(member) => Err(Obstacle::MemberWithoutFront(member.id)),
-            None => Ok(()),
+            None => Ok(before),
         }
+    }
+
+    /// Asks each member what stands behind its front. Each also checks that these URLs lead to fronts.
+    async fn fronts_before_source(
+        &self,
+        members: &[NodeId],
+        urls: Vec<String>,
+    ) -> Result<FrontsBefore, Obstacle> {
+        let answers = self.ask_all(members, Message::CheckUrls(urls)).await;
+        let answers = answers.map_err(|(member, problem)| Obstacle::MemberNotReady { member, problem })?;
+        let mut before = FrontsBefore::new();
+        for (member, answer) in members.iter().zip(answers) {
+            if let Some(id) = answer.first_chunk() {
+                before.insert(u64::from_be_bytes(*id), *member);
+            }
+        }
+        Ok(before)
     }
 
     /// The operator may vouch for an address that this cluster cannot reach, but not for a front that would go on passing writes.
@@ -188,7 +207,8 @@ impl Follower {
         if !crate::services::maintenance::known_alarms(&self.api, &space).is_empty() {
             return Err(Obstacle::ShortOfSpace);
         }
-        Ok(self.copy_leases(session, state.turn, false).await?)
+        self.copy_leases(session, state.turn, false).await?;
+        Ok(())
     }
 
     /// Waits briefly until the other side has caught up, and requires equal hashes.
@@ -212,6 +232,24 @@ impl Follower {
         let activity = notes.activity.as_ref().map(|activity| format!("this cluster {activity}"));
         problem.map(|failure| failure.text.clone()).or(activity)
     }
+}
+
+/// Gives each member the URLs of the source's member behind its front. `found` has all URLs of the source in their order, each with the
+/// front to which it has led the leader. That counts only if nothing better is known: a shared URL leads to any front.
+fn assign_urls(
+    of_source: &[pb::Member],
+    mut found: Vec<(NodeId, String)>,
+    before: &FrontsBefore,
+) -> Vec<(NodeId, String)> {
+    let mut entries = found.iter_mut();
+    for member in of_source {
+        for (front, _) in entries.by_ref().take(member.client_ur_ls.len()) {
+            if let Some(own) = before.get(&member.id).filter(|_| !raft::mutant!("shared-url-listed-once")) {
+                *front = *own;
+            }
+        }
+    }
+    found
 }
 
 async fn expect_no_alarm(session: &Session) -> Result<(), Obstacle> {

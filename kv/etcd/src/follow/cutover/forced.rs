@@ -3,6 +3,8 @@
 use futures_util::future::join_all;
 use kv::backup::REVISION_BUMP;
 use kv::follow::{Event, Step};
+use kv::internal::cluster_health::Reports;
+use kv::internal::health;
 use kv::server::{Api, FollowView};
 use raft::clock;
 use raft::core::NodeId;
@@ -10,16 +12,17 @@ use raft::core::NodeId;
 use super::machine::PAUSE_MAX;
 use super::obstacle::Obstacle;
 use super::response;
+use crate::follow::upkeep::awaits_source;
 use crate::follow::users::may_have_old_passwords;
-use crate::follow::{Follower, Message, Problem};
+use crate::follow::{Follower, Message, Problem, Session};
 use crate::proto::raftkvpb::switch_response::Outcome;
-use crate::proto::raftkvpb::{SwitchRequest, SwitchResponse};
+use crate::proto::raftkvpb::{FenceRequest, SwitchRequest, SwitchResponse};
 
 const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so this cluster has those of its last snapshot of etcd; \
     set each one again that has changed since it began to follow";
 
-const LONE_FRONTS: &str = "a front whose member is down or cut off does not learn of this. It may pass clients to the source, and \
-    their writes are then lost; so stop the processes of such members first";
+const EMPTY_SOURCE: &str = "the source is empty, and waits for a source of its own. If that is this cluster, nothing is lost, and the \
+    source follows it from now on. If it is a third store, neither gets its keys";
 
 /// Opens a cluster that neither follows nor takes writes.
 pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
@@ -75,11 +78,50 @@ impl Follower {
                 self.set_mark(&other, request.turn + 1).await?;
             }
         }
+        let warnings = self.warn_of_silent_members(&kv::internal::health_reports(&self.api).await);
         let mut response = reopen(&self.api, request, view).await;
-        if self.setup.front.is_some() {
-            response.lines.push(LONE_FRONTS.to_owned());
-        }
+        response.lines.extend(warnings);
         Ok(response)
+    }
+
+    /// A line of the plan for each member that has not answered.
+    ///
+    /// A front cannot tell whether the other members are down or have taken over, and in the first case it must pass its clients. So it
+    /// goes on until it finds the mark, which needs a source that both sides reach.
+    fn warn_of_silent_members(&self, answers: &Reports) -> Vec<String> {
+        let warn = |NodeId(id)| {
+            format!(
+                "member {id} does not answer. Its front may pass clients to the source until this cluster reaches either of the two, and \
+                 their writes are not copied; so stop its process first"
+            )
+        };
+        let silent = self.api.follow().members().into_iter().filter(|member| !answers.contains_key(member));
+        silent.filter(|_| self.setup.front.is_some()).map(warn).collect()
+    }
+
+    /// Two empty sites that are each other's source wait for each other.
+    pub(super) async fn source_that_waits_too(&self) -> Option<Session> {
+        if self.view().revision > 1 || raft::mutant!("empty-sites-wait") {
+            return None;
+        }
+        let (session, report) = self.empty_source().await?;
+        awaits_source(&report).then_some(session)
+    }
+
+    /// A source that is closed does not wait any more. This cluster can then follow it, and the command goes on as a usual promotion.
+    pub(super) async fn close_empty_source(
+        &self,
+        source: &Session,
+        request: SwitchRequest,
+    ) -> Result<SwitchResponse, Obstacle> {
+        if !request.accept_loss {
+            return Ok(response(Outcome::NeedsConsent, [EMPTY_SOURCE]));
+        }
+        if request.dry_run {
+            return Ok(response(Outcome::Ready, [EMPTY_SOURCE]));
+        }
+        source.fence(FenceRequest { by: self.cluster(), turn: request.turn + 1, lift: false }).await?;
+        Err(Obstacle::UsersOutdated)
     }
 
     /// Promotes a standby whose source does not answer, for the reason `silence`.
@@ -94,6 +136,11 @@ impl Follower {
         };
         if join_all(self.api.follow().members().into_iter().map(reaches_source)).await.contains(&true) {
             return Err(Obstacle::OtherMemberReachesSource);
+        }
+        let answers = kv::internal::health_reports(&self.api).await;
+        // Such a member is about to close the copy, which has admitted this command without a user.
+        if answers.values().any(|it| it.has(health::Obstacle::AwaitsUsers)) {
+            return Err(Obstacle::UsersOutdated);
         }
         let FollowView { state, revision, .. } = self.view();
         if !state.is_whole(revision) {
@@ -112,9 +159,7 @@ impl Follower {
         };
         let kept = format!("this cluster has the source's writes up to revision {revision}");
         let mut plan = vec![silence.to_string(), kept, loss];
-        if self.setup.front.is_some() {
-            plan.push(LONE_FRONTS.to_owned());
-        }
+        plan.extend(self.warn_of_silent_members(&answers));
         if *self.wants_snapshot.borrow() {
             plan.push("this cluster was waiting for a snapshot, so it may lack the last changes of users and passwords".to_owned());
         }

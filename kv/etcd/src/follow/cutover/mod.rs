@@ -20,7 +20,7 @@ mod machine;
 mod obstacle;
 mod steps;
 
-use kv::follow::Event;
+use kv::follow::{Event, Phase};
 use kv::internal::{AskError, Recipient, ask_agent};
 use kv::server::Api;
 use prost::Message as _;
@@ -148,7 +148,16 @@ impl Follower {
     }
 
     async fn promote(&self, request: SwitchRequest) -> Result<SwitchResponse, Obstacle> {
-        let session = match self.session().await {
+        let found = self.session().await;
+        if found.is_err()
+            && let Some(source) = self.source_that_waits_too().await
+        {
+            return self.close_empty_source(&source, request).await;
+        }
+        let session = match found {
+            _ if self.view().state.phase == Phase::Own => {
+                return Err(Obstacle::NotFollowingYet(self.what_holds_up()));
+            }
             Ok(session) => session,
             Err(problem) if problem.is_login_refused() => return Err(problem.into()),
             Err(problem) => return self.promote_alone(request, problem).await,

@@ -143,6 +143,7 @@ impl Command {
             (Action::Cut, Phase::Following) => Ok(Self::Cut),
             (Action::Promote, Phase::Following) => Ok(Self::Promote),
             (Action::Promote, _) if view.state.is_closed() => Ok(Self::Reopen),
+            (Action::Promote, Phase::Own) if view.revision <= 1 => Ok(Self::Promote),
             (Action::Back, Phase::Mirroring) => Ok(Self::Return),
             (Action::Finish, Phase::Mirroring | Phase::TookOver) => Ok(Self::Finish),
             (Action::Cut, Phase::Own) if view.revision <= 1 => Err(Obstacle::NotFollowingYet(None)),

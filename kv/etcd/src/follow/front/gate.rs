@@ -18,7 +18,7 @@ pub(super) enum Clearance {
     Denied,
     /// The source has no mark. That needs no member, but a front without one is not asked for its consent. So it keeps looking.
     BySource,
-    /// A majority has confirmed that the cluster follows. Each later cut needs this member.
+    /// A majority has confirmed that the cluster follows. Each later cut needs this member, but a forced promotion does not.
     ByCluster,
 }
 
@@ -43,6 +43,8 @@ pub(super) enum News {
     Confirmed(Applied),
     SourceHasNoMark,
     SourceHasMark,
+    /// The source has the mark of a later turn than its member knows, and no majority tells that member more.
+    MissedSwitch,
     /// Its member has found that the source takes writes after the cutover of this turn.
     Abandoned {
         turn: u64,
@@ -93,7 +95,7 @@ impl Gate {
             News::SourceHasNoMark => self.clearance = Clearance::BySource,
             News::SourceHasMark
                 if raft::mutant!("front-looks-once") && self.clearance == Clearance::BySource => {}
-            News::SourceHasMark => self.clearance = Clearance::Denied,
+            News::SourceHasMark | News::MissedSwitch => self.clearance = Clearance::Denied,
             News::Abandoned { turn } => self.abandoned_turn = Some(turn),
             News::MemberEnded => {
                 let clearance = match self.mode() {

@@ -13,7 +13,7 @@ use raft::core::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::gate::{Applied, Clearance, News};
-use super::{PAUSE, PROBE};
+use super::{Front, MARK_PAUSE, PAUSE, PROBE};
 use crate::follow::{Follower, Message, Problem, has_own_keys};
 use crate::proto::raftkvpb::FrontReport;
 
@@ -48,24 +48,38 @@ impl Follower {
             front.learn(News::Applied(applied));
             let own_urls = view.state.fronts.iter().filter(|(member, _)| member.0 == applied.member);
             front.remember_urls(own_urls.map(|(_, url)| url.clone()).collect());
-            let confirming = async {
-                while applied.phase == Phase::Following && front.gate().clearance != Clearance::ByCluster {
-                    if let Ok(confirmed) = self.api.follow().confirmed().await {
-                        front.learn(News::Confirmed(self.applied(&confirmed)));
-                    }
-                    self.sleep(PAUSE).await;
-                }
-                std::future::pending().await
-            };
             let is_new = |next: &FollowView| {
                 next.state.turn != applied.turn || has_own_keys(next) != applied.has_own_keys
             };
             view = tokio::select! {
                 biased;
                 next = self.api.follow().until(is_new) => next,
-                never = confirming => never,
+                never = self.keep_clearance(front, applied) => match never {},
             };
         }
+    }
+
+    /// While the source takes the writes, asks the cluster whether that is still so. A member that gets no answer may have missed a forced
+    /// promotion, so it looks for the mark of one.
+    async fn keep_clearance(&self, front: &Front, applied: Applied) -> Infallible {
+        let is_cleared = || front.gate().clearance == Clearance::ByCluster;
+        while applied.phase == Phase::Following || (applied.phase == Phase::Stranded && is_cleared()) {
+            match self.api.follow().confirmed().await {
+                Ok(confirmed) => front.learn(News::Confirmed(self.applied(&confirmed))),
+                Err(_) if is_cleared() && self.has_missed_switch(applied.turn).await => {
+                    front.learn(News::MissedSwitch);
+                }
+                Err(_) => {}
+            }
+            self.sleep(if is_cleared() { MARK_PAUSE } else { PAUSE }).await;
+        }
+        std::future::pending().await
+    }
+
+    async fn has_missed_switch(&self, turn: u64) -> bool {
+        let Ok(session) = self.setup.source.session(0).await else { return false };
+        matches!(self.has_mark_from(&session, turn + 1).await, Ok(true))
+            && !raft::mutant!("lone-front-passes")
     }
 
     fn applied(&self, view: &FollowView) -> Applied {
