@@ -76,6 +76,9 @@ pub(crate) fn connect(args: &SourceArgs) -> Result<Arc<Source>, Failure> {
             (Scheme::Http, Some(_)) => {
                 return Err(Failure::NotDone(format!("{url} means no TLS, but --source-cacert asks for it")));
             }
+            (Scheme::Http, None) if args.source_cert.is_some() => {
+                return Err(Failure::NotDone(format!("{url} means no TLS, but --source-cert asks for it")));
+            }
             _ => {}
         }
         // The connector adds TLS.

@@ -351,6 +351,7 @@ fn flags_that_cannot_work_are_refused() {
         (format!("--source=https://{}", node.spare), "needs --source-cacert"),
         (format!("--source={front} --front={front}"), "pass its clients to itself"),
         (format!("--source={front} --front=https://{}", node.metrics), "needs the scheme"),
+        (format!("--source={front} --source-cert=c --source-key=k"), "means no TLS"),
         (format!("--source={front} --source-user=root"), "--source-password-file"),
     ] {
         let start = ["serve", "--stop-with-stdin", "--data-dir", &data_dir, &urls[0], &urls[1], &urls[2]];

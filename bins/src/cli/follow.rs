@@ -21,7 +21,7 @@ pub(crate) struct SourceArgs {
     #[arg(long, env = "RAFTKV_SOURCE_CACERT", help_heading = HEADING, value_name = "FILE", requires = "source")]
     pub(crate) source_cacert: Option<PathBuf>,
     /// The certificate to show to the source
-    #[arg(long, env = "RAFTKV_SOURCE_CERT", help_heading = HEADING, value_name = "FILE", requires_all = ["source_cacert", "source_key"])]
+    #[arg(long, env = "RAFTKV_SOURCE_CERT", help_heading = HEADING, value_name = "FILE", requires_all = ["source", "source_key"])]
     pub(crate) source_cert: Option<PathBuf>,
     /// The key of that certificate
     #[arg(long, env = "RAFTKV_SOURCE_KEY", help_heading = HEADING, value_name = "FILE", requires = "source_cert")]
@@ -68,6 +68,7 @@ fn trimmed(items: &[String]) -> Vec<&str> {
 // With --pid, the process tells the source's URL.
 #[command(group(ArgGroup::new("running").args(["source", "pid"]).multiple(true)))]
 #[command(mut_arg("source_cacert", |arg| arg.requires(Reset).requires("running")))]
+#[command(mut_arg("source_cert", |arg| arg.requires(Reset).requires_all(["running", "source_key"])))]
 #[command(mut_arg("source_user", |arg| arg.requires(Reset).requires_all(["running", "source_password_file"])))]
 pub(crate) struct MigrateArgs {
     #[command(flatten)]

@@ -60,8 +60,8 @@ const WAY_BACK_ENDS: [&str; 2] = [
     "the source gets no more writes, and `raftkv cut back` is not possible any more",
     "when you remove a front, move its URLs to --listen-client-urls, and the source's to --advertise-client-urls",
 ];
-const NO_COMPACTION: &str = "the history has been compacted so far. If the source has done that by itself, give this cluster the \
-    same --auto-compaction-retention, or its history grows for ever";
+const NO_COMPACTION: &str = "this cluster does not compact its history by itself. If the source has done that, give this cluster \
+    the same --auto-compaction-retention, or its history grows for ever";
 
 fn response(outcome: Outcome, lines: impl IntoIterator<Item = impl ToString>) -> SwitchResponse {
     SwitchResponse {
@@ -185,7 +185,7 @@ impl Follower {
 
     async fn finish(&self, request: SwitchRequest) -> SwitchResponse {
         let mut notices = WAY_BACK_ENDS.to_vec();
-        if self.view().compacted > 1 && !kv::internal::compacts_automatically(&self.api) {
+        if !kv::internal::compacts_automatically(&self.api) {
             notices.push(NO_COMPACTION);
         }
         if request.dry_run {
