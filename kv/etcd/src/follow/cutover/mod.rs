@@ -20,7 +20,7 @@ mod machine;
 mod obstacle;
 mod steps;
 
-use kv::follow::Event;
+use kv::follow::{Event, Phase};
 use kv::internal::{AskError, Recipient, ask_agent};
 use kv::server::Api;
 use prost::Message as _;
@@ -60,8 +60,8 @@ const WAY_BACK_ENDS: [&str; 2] = [
     "the source gets no more writes, and `raftkv cut back` is not possible any more",
     "when you remove a front, move its URLs to --listen-client-urls, and the source's to --advertise-client-urls",
 ];
-const NO_COMPACTION: &str = "the history has been compacted so far. If the source has done that by itself, give this cluster the \
-    same --auto-compaction-retention, or its history grows for ever";
+const NO_COMPACTION: &str = "this cluster does not compact its history by itself. If the source has done that, give this cluster \
+    the same --auto-compaction-retention, or its history grows for ever";
 
 fn response(outcome: Outcome, lines: impl IntoIterator<Item = impl ToString>) -> SwitchResponse {
     SwitchResponse {
@@ -148,7 +148,16 @@ impl Follower {
     }
 
     async fn promote(&self, request: SwitchRequest) -> Result<SwitchResponse, Obstacle> {
-        let session = match self.session().await {
+        let found = self.session().await;
+        if found.is_err()
+            && let Some(source) = self.source_that_waits_too().await
+        {
+            return self.close_empty_source(&source, request).await;
+        }
+        let session = match found {
+            _ if self.view().state.phase == Phase::Own => {
+                return Err(Obstacle::NotFollowingYet(self.what_holds_up()));
+            }
             Ok(session) => session,
             Err(problem) if problem.is_login_refused() => return Err(problem.into()),
             Err(problem) => return self.promote_alone(request, problem).await,
@@ -176,7 +185,7 @@ impl Follower {
 
     async fn finish(&self, request: SwitchRequest) -> SwitchResponse {
         let mut notices = WAY_BACK_ENDS.to_vec();
-        if self.view().compacted > 1 && !kv::internal::compacts_automatically(&self.api) {
+        if !kv::internal::compacts_automatically(&self.api) {
             notices.push(NO_COMPACTION);
         }
         if request.dry_run {
