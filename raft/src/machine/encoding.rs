@@ -172,14 +172,16 @@ impl StateDigest {
     /// Fails if the type cannot read this state. Correcting that changes its digest, so the first corrected member would be outvoted.
     pub(super) fn of<T: Serialize + DeserializeOwned>(state: &T) -> Result<Self, ValueError> {
         let encoded = encode_compatibly(state)?;
-        let Digests { round_trip, comparison } = encoded.digests;
+        let exact = encoded.digests.comparison;
         if !crate::mutant!("machine-unreadable-outvotes") {
             encoded.intact(state)?;
         }
-        Ok(Self(u32::from(round_trip as u16) << 16 | u32::from(comparison as u16)))
+        let unordered =
+            digest::unordered(state).map_err(|error| ValueError::unencodable(type_name::<T>(), &error))?;
+        Ok(Self(u32::from(unordered as u16) << 16 | u32::from(exact as u16)))
     }
 
-    /// The part that is the same for equal states. The other one also depends on the names of types.
+    /// The part in which the order in lists counts.
     pub(super) const fn exact(self) -> u16 {
         self.0 as u16
     }

@@ -21,7 +21,8 @@ pub(super) enum Sample {
     /// A clone, until the leader asks for its digest.
     State(Instance),
     Digest {
-        digest: StateDigest,
+        /// `None` if the type cannot read its state. A snapshot reports that.
+        digest: Option<StateDigest>,
         took: Duration,
     },
 }
@@ -40,7 +41,7 @@ impl Comparison {
 
     /// Whether this member's sample at `index` is surely another state than that of the quorum.
     pub(super) fn differs(&self, index: Index, of_quorum: StateDigest) -> bool {
-        let Some((at, Sample::Digest { digest, .. })) = *self.sample() else { return false };
+        let Some((at, Sample::Digest { digest: Some(digest), .. })) = *self.sample() else { return false };
         at == index && digest.differs_beyond_order(of_quorum)
     }
 }

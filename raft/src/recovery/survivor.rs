@@ -105,7 +105,9 @@ fn expect_one_history<D: Recoverable>(survivors: &[Survivor<D>]) -> Result<(), R
     }
     let mut earlier: Vec<(&Survivor<D>, Outline)> = Vec::new();
     for survivor in survivors {
-        let outline = survivor.fingerprints(survivor.committed().max().unwrap_or_default());
+        // A store that its log does not continue may be that of another cluster, which is only damage.
+        let committed = survivor.committed().filter(|entry| survivor.holds(*entry)).max();
+        let outline = survivor.outline(committed.unwrap_or_default());
         if let Some((other, _)) = earlier.iter().find(|(_, its)| its.contradicts(&outline)) {
             let paths = (other.dir.path().to_owned(), survivor.dir.path().to_owned());
             return Err(RecoveryError::OtherHistory { paths });
@@ -311,8 +313,8 @@ impl<D: Recoverable> Survivor<D> {
         self.applied().chain(self.noted)
     }
 
-    /// Its outline, if the entries up to `committed` are.
-    pub(crate) fn fingerprints(&self, committed: LogId) -> Outline {
+    /// Its outline, treating all entries up to `committed` as committed.
+    pub(crate) fn outline(&self, committed: LogId) -> Outline {
         let history = History::load(&**self.dir.disk(), self.dir.path(), self.identity.incarnation);
         if let Some(log) = &self.log {
             let read = |index: Index| log.batches(index.prev(), index, 0).next()?.ok()?.pop();

@@ -37,7 +37,7 @@ pub(super) fn to_new_cluster<D: Recoverable>(
         rebuilt.configurations.last().into_iter().flat_map(|it| &it.nodes).filter(|(id, _)| *id != member);
     let former_peers: Vec<&str> = others.map(|(_, other)| other.address.as_str()).collect();
     datadir::former_peers::store(&**dir.disk(), dir.path(), &former_peers).map_err(failed(dir))?;
-    let outline = survivor.fingerprints(rebuilt.last).up_to(rebuilt.last);
+    let outline = survivor.outline(rebuilt.last).up_to(rebuilt.last);
     drop(rebuilt);
     // Its votes and its log are gone, as on a new disk.
     let incarnation = lineage::incarnation(seed);

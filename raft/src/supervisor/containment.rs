@@ -55,7 +55,7 @@ impl<D: Recoverable> MemberDir for D {
     fn fingerprints(&self) -> io::Result<Outline> {
         let member = Survivor::read(self).map_err(unreadable)?;
         let committed = member.committed().max().unwrap_or_default();
-        Ok(member.fingerprints(committed))
+        Ok(member.outline(committed))
     }
 
     fn voters(&self) -> io::Result<usize> {

@@ -293,7 +293,7 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
         Objection::Called => {
             "remove the flag, or correct the list. If the majority is really lost, `raftkv recover` ignores calls".to_owned()
         }
-        Objection::Twin { .. } => "recover only one copy, and start the other members with empty directories".to_owned(),
+        Objection::Twin { .. } => "stop that copy. Then recover only one, and start the other members with empty directories".to_owned(),
         Objection::SurvivorAhead { .. } => {
             "remove the flag, and recover that member instead. If it cannot recover, stop it, and give both directories to `raftkv recover`".to_owned()
         }

@@ -91,6 +91,7 @@ impl Preflight {
         loop {
             let round = prober.probe_all(&addresses).await;
             let mut view = View::new(LocalState::Recovering(claim.clone()), list.clone(), round.peers());
+            // A command may work on copies from survivors that still run. Only a start takes the member's place.
             view.twin = responder.and_then(|responder| twin_in(&round, &claim, &responder.context()));
             view.rejections = round.rejections;
             view.is_called = responder.is_some_and(ProbeResponder::is_called);

@@ -151,11 +151,13 @@ impl Supervisor {
                     tracing::warn!("the log cannot be compared with that of the recovered cluster: {error}");
                     false
                 });
-            // The ids of entries prove that only if no two leaders have had one term. Copies of an only voter that ran in turn have.
+            // Equal ids prove equal entries only if each term had one leader. Two copies of an only voter can each lead the same
+            // term, so compare the checksums too.
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
-                let fingerprints = self.read(|dir| dir.fingerprints()).await;
-                peer.has_other_history =
-                    fingerprints.is_ok_and(|own| own.up_to(parent.kept).contradicts(&peer.outline));
+                match self.read(|dir| dir.fingerprints()).await {
+                    Ok(own) => peer.has_other_history = own.up_to(parent.kept).contradicts(&peer.outline),
+                    Err(_) => peer.contains_own = false,
+                }
             }
         }
         if peer.says_removed && own.has_run && !crate::mutant!("removal-uncompared") {

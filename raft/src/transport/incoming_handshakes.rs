@@ -78,11 +78,11 @@ impl IncomingHandshakes {
         &self.protocols
     }
 
-    /// Changes what this node says about itself.
     pub(crate) fn context(&self) -> Bytes {
         self.context.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Changes what this node says about itself.
     pub(crate) fn set_context(&self, context: Bytes) {
         *self.context.lock().unwrap_or_else(PoisonError::into_inner) = context;
     }

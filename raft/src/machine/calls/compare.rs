@@ -55,11 +55,10 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<StateDigest> {
             state = shared.live().state.machine.clone();
         }
         let began = clock.now();
-        // A snapshot reports a state that cannot be read.
-        let digest = state.digest().ok()?;
+        let digest = state.digest().ok();
         let took = clock.now().since(began);
         shared.comparison.sample().get_or_insert((index, Sample::Digest { digest, took }));
-        Some(digest)
+        digest
     };
     run_on(calls.digest_worker(), compute).await?
 }
@@ -88,8 +87,10 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
             Finding::NoDifference => {
                 responses_at_last_agreement = responses;
                 missing.clear();
+                // If the type cannot read its state, nobody has a digest, and asking again does not help.
+                let is_comparable = digests.values().any(Option::is_some);
                 for (member, digest) in digests {
-                    if digest.is_none() {
+                    if digest.is_none() && is_comparable {
                         missing.push(member);
                     }
                 }

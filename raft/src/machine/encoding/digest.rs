@@ -62,6 +62,12 @@ pub(super) fn summarize<T: Serialize>(value: &T) -> Result<Summary, PathError> {
     }
 }
 
+/// Like the digest for a comparison, but the order in lists does not count either.
+pub(super) fn unordered<T: Serialize>(value: &T) -> Result<u64, PathError> {
+    let mut walk = Walk::new(Job::UnorderedDigest);
+    Ok(value.serialize(&mut walk)?.comparison)
+}
+
 /// The tree that `rmp_serde` would write, but with nested options.
 ///
 /// It must come from a single walk: a type that builds a `HashMap` to be serialized shows another order each time.
@@ -87,6 +93,8 @@ pub(super) fn place_of_change<T: Serialize>(original: &T, decoded: &T) -> String
 /// What a walk does beside computing the digests.
 enum Job {
     OnlyDigests,
+    /// The same, but it takes lists for sets.
+    UnorderedDigest,
     /// Collects the round-trip digest of each part.
     Collect(BTreeSet<u64>),
     /// Fails at the first part that has none of these.
@@ -333,7 +341,8 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digests, PathError> {
-        let order = if is_list(type_name::<I>()) { Order::OnlyComparison } else { Order::Neither };
+        let is_ordered = is_list(type_name::<I>()) && !matches!(self.job, Job::UnorderedDigest);
+        let order = if is_ordered { Order::OnlyComparison } else { Order::Neither };
         let mut parts = self.sequence(order);
         for item in items {
             parts.element(&item)?;

@@ -169,8 +169,8 @@ fn ancestors<'a>(own: &'a RecoveryClaim, view: &'a View) -> impl Iterator<Item =
     })
 }
 
-/// The operator has copied a survivor to all machines, and forces each. That would give several clusters. A twin that has not noticed this
-/// one goes on, so this one ends at once.
+/// The operator has copied a survivor to all machines, and forces each. That would give several clusters. The twin may not have seen this
+/// member and may be recovering already, so this one is refused at once instead of lingering.
 fn running_twin(view: &View) -> Option<Objection> {
     let address = view.twin.clone()?;
     (!mutant!("forced-copies-recover")).then_some(Objection::Twin { address })

@@ -268,8 +268,8 @@ impl fmt::Display for Conflict {
             Cause::Fenced => write!(f, "it was removed, because cluster {cluster} at {at} was recovered from its own"),
             Cause::SecondCluster => write!(f, "another cluster, {cluster}, works at {at}"),
             Cause::OtherHistory => f.write_str(
-                "the members that have removed this one have committed other entries. That happens if the disk of another member is put \
-                 back to an earlier state",
+                "the members that have removed or replaced this one have committed other entries. That happens if the disk of another member is \
+                 put back to an earlier state, or if two copies of one directory have run",
             ),
             Cause::Copied => write!(
                 f,
