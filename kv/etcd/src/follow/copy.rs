@@ -184,7 +184,13 @@ impl Follower {
             let Some(lag) = session.revision.checked_sub(own) else {
                 let theirs = session.revision;
                 let why = format!("the source has gone back from revision {own} to {theirs}");
-                if session.is_current && view.state.is_whole(own) && !raft::mutant!("rollback-followed") {
+                // A source that another cluster has taken over from lags behind that one, which this copy may have followed.
+                let was_cut = self.has_mark_from(&session, view.state.turn).await?;
+                if session.is_current
+                    && view.state.is_whole(own)
+                    && !was_cut
+                    && !raft::mutant!("rollback-followed")
+                {
                     // Otherwise its new revisions would soon be taken to continue the old ones.
                     self.decide(view.state.turn, Event::Strand(why.clone())).await?;
                 }
@@ -197,6 +203,14 @@ impl Follower {
                 Box::pin(self.load(&session, &view)).await?;
                 self.notes().stalled_watches = 0;
                 continue;
+            }
+            if session.cluster != view.state.source && Box::pin(self.has_forked_from(&session, &view)).await?
+            {
+                let why = format!(
+                    "the cluster that has taken over from the source has another revision {own} than the source had"
+                );
+                self.decide(view.state.turn, Event::Strand(why.clone())).await?;
+                return Err(why.into());
             }
             match Box::pin(self.watch(&session, own)).await {
                 Err(Problem::UsersChanged) => _ = self.wants_snapshot.send_replace(true),

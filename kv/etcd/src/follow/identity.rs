@@ -7,11 +7,14 @@ use bytes::Bytes;
 use futures_util::stream;
 use kv::command::Revision;
 use kv::follow::{FollowState, Phase};
+use kv::server::FollowView;
 use tonic::metadata::MetadataMap;
 
 use super::problem::Refusal;
 use super::source::{ANSWER_TIMEOUT, OpenCall};
 use super::{Follower, Problem, Session, copies};
+use crate::messages::convert::pair;
+use crate::messages::header::signed;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use crate::proto::raftkvpb::FollowReportRequest;
@@ -25,7 +28,7 @@ const SUCCESSION: &str = "raftkv-succession";
 pub(crate) struct Succession {
     /// The id of its source.
     source: u64,
-    /// It has all that the source had after this revision. A forced promotion puts that beyond all of the source's revisions.
+    /// It has every revision of the source after this one. After a forced promotion that lies beyond the source's last one, so no copy qualifies.
     gap_end: Revision,
 }
 
@@ -101,6 +104,27 @@ impl Follower {
             return false;
         }
         session.succession().await.is_some_and(|it| it.continues(view.state.source, view.revision))
+    }
+
+    /// Whether the newest revision of this copy is another one at the successor.
+    ///
+    /// An etcd that was left behind goes on making revisions, because its leases expire. A copy that has followed those would skip as many
+    /// of the successor's.
+    pub(super) async fn has_forked_from(
+        &self,
+        successor: &Session,
+        view: &FollowView,
+    ) -> Result<bool, Problem> {
+        if view.revision <= view.compacted.max(1) || raft::mutant!("forked-standby-follows") {
+            return Ok(false);
+        }
+        let replays = self.api.follow().replays(view.revision - 1, 1).await?;
+        let Some(last) = replays.first() else { return Ok(false) };
+        let put = last.changes.puts().next();
+        let key = put.map_or(&last.key, |kv| &kv.key).clone();
+        let read = pb::RangeRequest { key, revision: signed(view.revision), ..Default::default() };
+        let found = successor.call(successor.kv().range(read)).await?.kvs.pop();
+        Ok(found != put.cloned().map(pair))
     }
 }
 

@@ -126,7 +126,14 @@ impl Follower {
         }
         raft::sometimes!("follow/mark-restored");
         tracing::warn!("marking the source as outdated, because this cluster takes the writes");
-        self.set_mark(session, state.turn).await
+        self.set_mark(session, state.turn).await?;
+        // An operator who gives this cluster up revokes one mark.
+        for lease in session.leases().await? {
+            if is_earlier(lease, self.cluster(), state.turn) {
+                session.revoke(lease).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn propose_leases(

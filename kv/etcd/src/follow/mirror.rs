@@ -84,6 +84,7 @@ impl Follower {
         let mut at = session.revision;
         let mut before = self.verify(session, at).await?;
         let mut group_max = GROUP_MAX;
+        let mut window = GROUP_MAX;
         let mut upkeep = self.clock.now();
         loop {
             self.mirrored.send_replace(at);
@@ -119,7 +120,7 @@ impl Follower {
             let replays = self.api.follow().replays(at, ENTRY_BYTES).await?;
             let mut rest = replays.as_slice();
             while !rest.is_empty() && self.clock.now() < upkeep {
-                let group = Group::first_of(rest, group_max);
+                let group = Group::first_of(rest, group_max.min(window));
                 let done = match self.replay_group(session, group, before.clone()).await {
                     // The source has lower limits than etcd's defaults.
                     Err(Halt::Diverged(Divergence::Refused { .. })) if group.0.len() > 1 => {
@@ -128,6 +129,8 @@ impl Follower {
                     }
                     done => done?,
                 };
+                // The source logs the transactions that fail too. Large ones have no neighbours, and fail in rows.
+                window = if done < group.0.len() { done + 1 } else { GROUP_MAX.min(window + 1) };
                 (at, before) = (rest[done - 1].changes.revision, witness(&rest[done - 1].changes));
                 rest = &rest[done..];
                 self.mirrored.send_replace(at);

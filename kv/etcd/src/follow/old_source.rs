@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 pub(super) const JOB: &str = "old source";
 
 const PAUSE: Duration = Duration::from_secs(2);
-/// For how long a write to the source is reported.
+/// After this time without a put, clients no longer count as writing to the source.
 const REPORTED_FOR: Duration = Duration::from_secs(60);
 
 impl Follower {
@@ -78,28 +78,33 @@ impl Follower {
 
     /// Reports what a forced promotion has left behind in the source, and new puts. New deletions do not count, because the source's
     /// leases expire by themselves.
+    ///
+    /// Returns after a quiet minute if there is nothing to report, so that the next address gets its turn.
     async fn report_writes(&self, session: &Session) -> Result<(), Problem> {
         let uncopied = first_uncopied(self.view().state.gap_end, session.revision);
         let advice = how_to_list_writes(session.endpoint.name(), uncopied.unwrap_or(session.revision + 1));
+        let lacking = format!(
+            "the source has writes that this cluster lacks; {advice}. Take what you need, and stop the source"
+        );
         let (_call, mut responses) =
             open_watch(session, session.revision + 1, &[FilterType::Nodelete]).await?;
-        let note_silence = || {
-            match uncopied {
-            Some(_) => self.note_split_brain(format!(
-                "the source has writes that this cluster lacks; {advice}. Take what you need, and stop the source"
-            )),
-            None => self.notes().split_brain = None,
+        let mut lacks_writes = uncopied.is_some();
+        if lacks_writes {
+            self.note_split_brain(lacking.clone());
         }
-        };
-        note_silence();
         loop {
             match session.wait(REPORTED_FOR, responses.message()).await {
                 Ok(Some(response)) if response.canceled => return Ok(()),
                 Ok(Some(response)) if response.events.is_empty() => {}
-                Ok(Some(_)) => self.note_split_brain(format!(
-                    "clients still write to the source, and this cluster does not get their writes; {advice}"
-                )),
-                Err(status) if status.code() == Code::DeadlineExceeded => note_silence(),
+                Ok(Some(_)) => {
+                    lacks_writes = true;
+                    self.note_split_brain(format!(
+                        "clients still write to the source, and this cluster does not get their writes; {advice}"
+                    ));
+                }
+                Err(status) if status.code() == Code::DeadlineExceeded && lacks_writes => {
+                    self.note_split_brain(lacking.clone());
+                }
                 Ok(None) | Err(_) => return Ok(()),
             }
         }

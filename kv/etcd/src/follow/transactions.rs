@@ -17,7 +17,8 @@ use crate::proto::etcdserverpb::{self as pb, compare, request_op, response_op};
 
 /// How many revisions a group has at most.
 pub(super) const GROUP_MAX: usize = 32;
-/// The neighbours that a transaction has. Each request that fails leaves the later ones a revision ahead, so most are earlier ones.
+/// The neighbours that a transaction has. When a request fails, the source falls one revision behind those that follow. So each carries
+/// mostly earlier revisions, and can fill that gap.
 const EARLIER_MAX: usize = 3;
 const LATER_MAX: usize = 1;
 /// A larger transaction has no neighbours. The source logs all of it, and keeps many entries of its log in memory.

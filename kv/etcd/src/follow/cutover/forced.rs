@@ -121,7 +121,7 @@ impl Follower {
             return Ok(response(Outcome::Ready, [EMPTY_SOURCE]));
         }
         source.fence(FenceRequest { by: self.cluster(), turn: request.turn + 1, lift: false }).await?;
-        Err(Obstacle::UsersOutdated)
+        Err(Obstacle::ClosedEmptySource)
     }
 
     /// Promotes a standby whose source does not answer, for the reason `silence`.

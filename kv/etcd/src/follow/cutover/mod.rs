@@ -154,10 +154,10 @@ impl Follower {
         {
             return self.close_empty_source(&source, request).await;
         }
+        if self.view().state.phase == Phase::Own {
+            return Err(Obstacle::NotFollowingYet(self.what_holds_up()));
+        }
         let session = match found {
-            _ if self.view().state.phase == Phase::Own => {
-                return Err(Obstacle::NotFollowingYet(self.what_holds_up()));
-            }
             Ok(session) => session,
             Err(problem) if problem.is_login_refused() => return Err(problem.into()),
             Err(problem) => return self.promote_alone(request, problem).await,

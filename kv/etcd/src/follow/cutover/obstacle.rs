@@ -41,6 +41,8 @@ pub(super) enum Obstacle {
     HashesUnknown,
     #[error("the source's users are being copied")]
     UsersOutdated,
+    #[error("the empty source is closed now, and this cluster does not follow it yet")]
+    ClosedEmptySource,
     #[error("the leader does not reach the source, but another member does")]
     OtherMemberReachesSource,
     #[error("member {} cannot compare its settings with the source's: {problem}", .member.0)]
@@ -117,6 +119,7 @@ impl Obstacle {
                 | Self::CatchingUp(_)
                 | Self::HashesUnknown
                 | Self::UsersOutdated
+                | Self::ClosedEmptySource
                 | Self::OtherMemberReachesSource
                 | Self::NotCompared { .. }
                 | Self::SourceDown(_)

@@ -77,7 +77,8 @@ impl Follower {
     }
 
     async fn has_missed_switch(&self, turn: u64) -> bool {
-        let Ok(session) = self.setup.source.session(0).await else { return false };
+        // The mark in another store, behind a wrong address, must not hold the source's clients.
+        let Ok(session) = self.setup.source.session(self.view().state.source).await else { return false };
         matches!(self.has_mark_from(&session, turn + 1).await, Ok(true))
             && !raft::mutant!("lone-front-passes")
     }
