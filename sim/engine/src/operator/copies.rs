@@ -64,32 +64,40 @@ impl<S: Service> Operator<'_, S> {
         self.pods.swap_volume(first, Some(old));
         self.wait_for_leader(&order[1..]).await?;
 
-        // Without a list, it leads until the others call. The operator would have to choose between their writes.
-        let has_list = self.random.chance(500);
-        if !has_list {
-            self.pods.set_list(first, pods::list_of_only(first));
-            self.pods.set_clients(false);
-        }
         self.pods.allow_exit(CONFLICT);
-        self.pods.start(first);
-        let has_started = || has_list && self.pods.raft(first).is_some();
-        self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some()).await?;
-        if has_started() {
-            return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
-        }
-        self.expect_undisturbed(&order[1..])?;
-        if !has_list {
-            self.expect_no_common_recovery(&order[..2])?;
+        if self.random.chance(500) {
+            self.pods.start(first);
+            let has_started = || self.pods.raft(first).is_some();
+            self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some()).await?;
+            if has_started() {
+                return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
+            }
+        } else {
+            self.lead_until_called(&order).await?;
         }
         self.wipe(&[first]);
         self.pods.set_list(first, pods::list(self.size));
-        self.pods.set_clients(true);
         self.start_all();
         Ok(())
     }
 
+    /// The list of the first pod names nobody else, so it takes writes until the others reach it. The operator gives those up.
+    async fn lead_until_called(&mut self, order: &[usize]) -> Result<(), Failure> {
+        let first = order[0];
+        self.pods.set_list(first, pods::list_of_only(first));
+        self.cut_off(first, true);
+        self.pods.start(first);
+        self.wait("a recovered member starts", || self.pods.raft(first).is_some()).await?;
+        self.pass(PATIENCE_NS / 2).await?;
+        self.cut_off(first, false);
+        self.wait(OLD_VOTER_HALTS, || self.pods.halt_marker(first).is_some()).await?;
+        self.expect_undisturbed(&order[1..])?;
+        self.stop_all();
+        self.keep_only(&order[1..]);
+        self.expect_no_common_recovery(&order[..2])
+    }
+
     fn expect_no_common_recovery(&mut self, pods: &[usize]) -> Result<(), Failure> {
-        pods.iter().for_each(|pod| self.pods.stop(*pod));
         match self.pods.recover(pods, self.random.next_u64(), None) {
             Err(refusal) if refusal.contains("have committed different entries") => Ok(()),
             outcome => Err(Failure::new(
