@@ -1,6 +1,7 @@
 //! Tests the client against scripted servers: where it sends a request, when it retries, and which outcome it reports.
 
 use raft::core::{NodeId, Reason, RequestError};
+use raft::internal::spawn;
 use raft::net::Net;
 
 use super::*;
@@ -39,10 +40,10 @@ async fn server(
     let log = Arc::clone(log);
     let script = Arc::new(script);
     let count = Arc::new(Mutex::new(0));
-    tokio::spawn(async move {
+    spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (log, script, count) = (Arc::clone(&log), Arc::clone(&script), Arc::clone(&count));
-            tokio::spawn(async move {
+            spawn(async move {
                 let mut frames = FrameStream::new(stream, FRAME_BYTES_MAX);
                 let hello: ClientHello = frames.receive().await.unwrap().unwrap();
                 frames.push(&ServerHello::answer(&hello, NodeId(1), 10_000)).unwrap();
@@ -252,7 +253,7 @@ fn a_request_survives_the_restart_of_the_only_node() {
     run(async {
         let (net, log) = (net(), Log::default());
         let client = with_refused_timeout(&net, &["a"]);
-        let put = tokio::spawn(async move { client.put("k", "v").await });
+        let put = spawn(async move { client.put("k", "v").await });
         raft::clock::sleep(&TestClock, Duration::from_millis(700)).await;
         server(&net, "a", &log, |_, _| put_done(3)).await;
         assert_eq!(put.await.unwrap().unwrap(), 3);
@@ -364,7 +365,7 @@ fn a_full_session_retries_after_acknowledging_answers() {
         let client = client(&net, &["a"]);
         let session = Arc::new(client.session(Duration::from_secs(60)).await.unwrap());
         let other = Arc::clone(&session);
-        let first = tokio::spawn(async move { other.put("k", "v").await });
+        let first = spawn(async move { other.put("k", "v").await });
         tokio::task::yield_now().await;
         assert_eq!(session.put("k", "v").await.unwrap(), 2);
         assert_eq!(first.await.unwrap().unwrap(), 1);
@@ -386,7 +387,7 @@ fn a_session_limits_the_commands_in_flight_to_the_stored_responses() {
         let puts: Vec<_> = (0..200)
             .map(|_| {
                 let session = Arc::clone(&session);
-                tokio::spawn(async move { session.put("k", "v").await })
+                spawn(async move { session.put("k", "v").await })
             })
             .collect();
         for put in puts {
@@ -568,7 +569,7 @@ fn the_reason_for_a_refused_handshake_is_returned() {
     run(async {
         let net = net();
         let mut listener = net.listen("a").await.unwrap();
-        tokio::spawn(async move {
+        spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut frames = FrameStream::new(stream, FRAME_BYTES_MAX);
                 let _: Option<ClientHello> = frames.receive().await.unwrap();
@@ -586,7 +587,7 @@ fn an_unsent_request_of_a_broken_connection_is_sent_to_another_node() {
     run(async {
         let (net, log) = (net(), Log::default());
         let mut listener = net.listen("a").await.unwrap();
-        tokio::spawn(async move {
+        spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             drop(listener);
             let mut frames = FrameStream::new(stream, FRAME_BYTES_MAX);
@@ -601,7 +602,7 @@ fn an_unsent_request_of_a_broken_connection_is_sent_to_another_node() {
         let puts: Vec<_> = (0..12)
             .map(|_| {
                 let client = client.clone();
-                tokio::spawn(async move { client.put("k", vec![0; 9_000]).await })
+                spawn(async move { client.put("k", vec![0; 9_000]).await })
             })
             .collect();
         let (mut done, mut unknown) = (0, 0);
@@ -627,7 +628,7 @@ fn many_requests_share_a_connection() {
         let puts: Vec<_> = (0..100)
             .map(|_| {
                 let client = client.clone();
-                tokio::spawn(async move { client.put("k", "v").await })
+                spawn(async move { client.put("k", "v").await })
             })
             .collect();
         for put in puts {

@@ -28,7 +28,7 @@ fn a_request_after_a_large_one_does_not_wait_for_its_answer() {
         let client = Client::new(Arc::new(TestClock), net, ["a"], ClientOptions::default()).unwrap();
         for value in [vec![0; 600 << 10], vec![]] {
             let client = client.clone();
-            tokio::spawn(async move { client.put("k", value).await });
+            spawn(async move { client.put("k", value).await });
         }
         let mut server = FrameStream::new(Box::new(theirs), FRAME_BYTES_MAX);
         let hello: ClientHello = server.receive().await.unwrap().unwrap();
@@ -53,7 +53,7 @@ struct MemberStreams {
 impl Net for MemberStreams {
     fn connect(&self, _: &str) -> BoxFuture<'static, std::io::Result<BoxStream>> {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
-        let served = tokio::spawn(answer_slowly(Box::new(theirs), Arc::clone(&self.commands)));
+        let served = spawn(answer_slowly(Box::new(theirs), Arc::clone(&self.commands)));
         if let Some(before) = self.served.lock().unwrap().replace(served) {
             before.abort();
         }
@@ -95,7 +95,7 @@ async fn answer_slowly(stream: BoxStream, commands: Arc<Mutex<u64>>) {
             _ => (Reply::Members(Vec::new()), 0),
         };
         let answer = answer.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             clock::sleep(&TestClock, Duration::from_millis(takes_ms)).await;
             let _ = answer.send(Answer { id, outcome: Ok(reply), leader: None });
         });
@@ -112,7 +112,7 @@ fn a_slow_command_does_not_break_the_connection_of_the_others() {
         let mut puts = Vec::new();
         for _ in 0..20 {
             let session = Arc::clone(&session);
-            puts.push(tokio::spawn(async move { session.put("k", "v").await }));
+            puts.push(spawn(async move { session.put("k", "v").await }));
             clock::sleep(&TestClock, Duration::from_millis(300)).await;
             client.members().await.unwrap();
         }
@@ -190,7 +190,7 @@ fn a_watch_waits_for_as_long_as_its_answer_keeps_arriving() {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
         let net = Arc::new(OneStream(Mutex::new(Some(Box::new(ours)))));
         let client = Client::new(Arc::new(TestClock), net, ["a"], ClientOptions::default()).unwrap();
-        tokio::spawn(answer_byte_by_byte(Box::new(theirs)));
+        spawn(answer_byte_by_byte(Box::new(theirs)));
         let mut watch = watch_key(&client).await;
         let mut next = std::pin::pin!(watch.next());
         assert!(clock::timeout(&TestClock, Duration::from_secs(1), &mut next).await.is_err());
