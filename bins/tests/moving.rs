@@ -290,7 +290,7 @@ fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
     old.start(&[]);
     expect(&old, "put k 1", 0, "");
     let through_front = Single::started(&[&format!("--source=http://{}", node.spare)]);
-    let beside_front = Single::started(&[&source(&old)]);
+    let mut beside_front = Single::started(&[&source(&old)]);
     for standby in [&through_front, &beside_front] {
         wait_for(standby, "status", "the hashes were equal");
     }
@@ -298,10 +298,22 @@ fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
     expect(&node, "put k after-the-cut", 0, "");
     wait_for(&through_front, "get k", "after-the-cut");
     wait_for(&beside_front, "status", "has taken over from the source");
-    drop((through_front, beside_front));
+    drop(through_front);
     assert_eq!(old.post("auth/user/add", "", r#"{"name": "new", "password": "p"}"#).status, 200);
     expect(&node, "cut back", 2, "users have changed since the cut");
     expect(&node, "cut back --accept-differences --dry-run", 0, "");
+
+    // With the way back stopped, each side gets another next revision, and the standby copies that of the old side.
+    wait_for(&beside_front, "get k", "after-the-cut");
+    node.process = None;
+    expect(&old, "put k forked", 0, "");
+    wait_for(&beside_front, "get k", "forked");
+    old.process = None;
+    node.start(&[&source(&old), &format!("--front=http://{}", node.spare)]);
+    expect(&node, "put k kept", 0, "");
+    beside_front.start(&[&source(&node)]);
+    wait_for(&beside_front, "status", "has another revision");
+    drop(beside_front);
 
     for has_way_back in [true, false] {
         old.process = None;
