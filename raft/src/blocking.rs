@@ -26,6 +26,12 @@ pub trait Blocking: Send + Sync + 'static {
     /// selects the delays in simulation.
     fn worker(&self, name: &'static str) -> Arc<dyn Worker>;
 
+    /// Like [`worker`](Self::worker), for jobs that walk through a user's values. serde needs stack for each level of their nesting.
+    #[doc(hidden)]
+    fn worker_with_large_stack(&self, name: &'static str) -> Arc<dyn Worker> {
+        self.worker(name)
+    }
+
     /// Use [`worker`](Self::worker).
     #[deprecated(since = "0.2.0", note = "renamed to `worker`")]
     fn lane(&self, name: &'static str) -> Arc<dyn Worker> {
@@ -70,11 +76,15 @@ impl Worker for ThreadWorker {
     }
 }
 
-impl Blocking for RealBlocking {
+impl ThreadWorker {
     #[expect(clippy::disallowed_methods, reason = "the only place that starts threads")]
-    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+    fn start(name: &'static str, stack_bytes: Option<usize>) -> Arc<dyn Worker> {
         let (jobs, queue) = mpsc::channel::<Job>();
-        let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let mut thread = std::thread::Builder::new().name(name.to_owned());
+        if let Some(stack_bytes) = stack_bytes {
+            thread = thread.stack_size(stack_bytes);
+        }
+        let spawned = thread.spawn(move || {
             for job in queue {
                 job();
             }
@@ -82,6 +92,28 @@ impl Blocking for RealBlocking {
         if let Err(error) = spawned {
             panic!("cannot start the thread `{name}`: {error}");
         }
-        Arc::new(ThreadWorker { jobs })
+        Arc::new(Self { jobs })
+    }
+}
+
+/// Several times what an unoptimised build needs for the deepest value that can be decoded. Only the part that is used takes memory.
+const LARGE_STACK_BYTES: usize = 32 << 20;
+
+impl Blocking for RealBlocking {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        ThreadWorker::start(name, None)
+    }
+
+    fn worker_with_large_stack(&self, name: &'static str) -> Arc<dyn Worker> {
+        ThreadWorker::start(name, Some(LARGE_STACK_BYTES))
+    }
+}
+
+/// Gives each worker a large stack.
+pub(crate) struct LargeStacks(pub(crate) SharedBlocking);
+
+impl Blocking for LargeStacks {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        self.0.worker_with_large_stack(name)
     }
 }

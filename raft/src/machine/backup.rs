@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use super::state::State;
 use super::versions::Versions;
@@ -22,15 +23,24 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 /// Copies a snapshot to `path`, and verifies it on the way. An older file there stays until the new one is durable.
 pub(super) fn save(disk: &SharedDisk, mut frames: ChunkReader, path: &Path) -> io::Result<()> {
+    // Two backups to one path would share the temporary file, and one would rename the other's unfinished copy.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let partial = path.with_added_extension("partial");
     let mut copy = || {
         remove::file(disk.as_ref(), &partial, Replacement::Source)?;
         let (file, mut offset) = (disk.open(&partial, OpenMode::CreateNew)?, 0);
+        let own_inode = disk.inode(&partial)?;
         while let Some(frame) = frames.next_chunk()? {
             file.write_at(&frame, offset)?;
             offset += frame.len() as u64;
         }
         file.sync_data()?;
+        if disk.inode(&partial)? != own_inode {
+            return Err(io::Error::other(
+                "another process writes a backup to the same path; give each its own",
+            ));
+        }
         disk.rename(&partial, path)?;
         disk.sync_dir(path.parent().unwrap_or(path))
     };

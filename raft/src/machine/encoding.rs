@@ -503,6 +503,28 @@ mod tests {
     }
 
     #[test]
+    fn a_set_that_serde_has_buffered_is_no_list() {
+        /// Shows its elements in any order.
+        struct Set([u8; 2]);
+        impl Serialize for Set {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq(self.0.iter())
+            }
+        }
+        #[derive(Serialize)]
+        enum Kind {
+            User { roles: Set },
+        }
+        #[derive(Serialize)]
+        struct Account {
+            #[serde(flatten)]
+            kind: Kind,
+        }
+        let account = |roles| compared(Account { kind: Kind::User { roles: Set(roles) } });
+        assert_eq!(account([1, 2]), account([2, 1]));
+    }
+
+    #[test]
     fn the_name_of_a_collection_does_not_make_it_a_list() {
         /// A set that lists its elements in the order of their insertion.
         struct Vec([u8; 2]);

@@ -44,7 +44,8 @@ pub struct RawNode {
 impl RawNode {
     /// Starts a member.
     #[must_use]
-    pub fn start(known: Known, parts: Parts) -> BoxFuture<'static, Result<Self, HealingError>> {
+    pub fn start(known: Known, mut parts: Parts) -> BoxFuture<'static, Result<Self, HealingError>> {
+        parts.environment.blocking = Arc::new(crate::blocking::LargeStacks(parts.environment.blocking));
         Box::pin(async move {
             let environment = parts.environment.clone();
             Ok(Self { life: Life::begin(known, parts).await?, counters: Arc::default(), environment })

@@ -384,6 +384,11 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     fn on_incoming(&mut self, incoming: Incoming) -> Option<StopReason> {
+        if let Incoming::Message(Message { from, .. }) | Incoming::Snapshot { from, .. } = &incoming
+            && self.halt_if_outgrown(*from)
+        {
+            return None;
+        }
         if matches!(incoming, Incoming::Snapshot { .. }) {
             self.lag.snapshot_arrived();
         }

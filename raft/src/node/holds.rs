@@ -1,5 +1,6 @@
 //! Stops a node with its data in place if its cluster has lost entries that are committed here.
 
+use crate::core::NodeId;
 use crate::datadir::HaltMarker;
 use crate::outdated_log::is_only_voter;
 use crate::state_machine::StateMachine;
@@ -16,18 +17,11 @@ impl<S: StateMachine> EventLoop<S> {
             (*version, *ticks) = (history.version(), 0);
             self.storage.store_history(history.clone(), *incarnation);
         }
-        let (strangers, configuration) = (history.strangers(), self.raft.configuration());
-        // The only voter has made every change of members itself. The supervisor finds such a member too, but only at a listed address.
-        if is_only_voter(configuration, self.options.core.id)
-            && let Some(unknown) = strangers.keys().find(|id| !configuration.has_ever_had(**id))
-            && !crate::mutant!("old-only-voter-stays")
-        {
-            return self.halt(format!(
-                "this data directory is from a time when its member was the only voter, and the cluster has grown since: it does not know \
-                 member {}",
-                unknown.0
-            ));
+        let strangers = history.strangers();
+        if strangers.keys().any(|stranger| self.halt_if_outgrown(*stranger)) {
+            return;
         }
+        let configuration = self.raft.configuration();
         let Some((stranger, at)) = strangers.iter().find(|(id, _)| configuration.is_voter(**id)) else {
             return;
         };
@@ -35,6 +29,25 @@ impl<S: StateMachine> EventLoop<S> {
         if !configuration.is_quorum(&others) {
             self.hold(&format!("member {} has committed another entry {at} than this one", stranger.0));
         }
+    }
+
+    /// The only voter has made every change of members itself. So a `caller` that it has never heard of proves that its disk was put back.
+    /// It must not follow that caller even if their outlines agree: it may have led with other entries under the same ids.
+    ///
+    /// The supervisor finds such a member too, but only at a listed address. Returns whether this node halts.
+    pub(super) fn halt_if_outgrown(&mut self, caller: NodeId) -> bool {
+        let configuration = self.raft.configuration();
+        let is_outgrown =
+            is_only_voter(configuration, self.options.core.id) && !configuration.has_ever_had(caller);
+        if !is_outgrown || crate::mutant!("old-only-voter-stays") {
+            return false;
+        }
+        self.halt(format!(
+            "this data directory is from a time when its member was the only voter, and the cluster has grown since: it does not know \
+             member {}",
+            caller.0
+        ));
+        true
     }
 
     /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.

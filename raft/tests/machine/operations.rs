@@ -63,6 +63,50 @@ async fn the_log_is_compacted_and_a_start_applies_only_its_end() {
     );
 }
 
+#[tokio::test]
+async fn backups_to_one_path_take_turns() {
+    let cluster = Cluster::of::<1>();
+    let node = cluster.start(1).await;
+    node.call("word".repeat(200_000)).await.unwrap();
+    let path = cluster.dir.path().join("backup");
+    for _ in 0..5 {
+        tokio::try_join!(node.backup(&path), node.backup(&path), node.backup(&path)).unwrap();
+    }
+    Node::<Words>::restore(&path, cluster.dir.path().join("restored")).unwrap();
+}
+
+/// Each command makes it one level deeper.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Chain {
+    cleared: Option<Option<u8>>,
+    earlier: Option<Box<Self>>,
+}
+
+impl Machine for Chain {
+    type Command = u32;
+    type Response = ();
+
+    fn apply(&mut self, levels: u32, _: &Context) {
+        for _ in 0..levels {
+            *self = Self { cleared: Some(None), earlier: Some(Box::new(std::mem::take(self))) };
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_deep_state_is_saved_or_refused_and_overflows_no_stack() {
+    let cluster = Cluster::of::<1>();
+    let node = Node::<Chain>::start(cluster.options(1)).await.unwrap();
+    node.call(500).await.unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let node = Node::<Chain>::start(cluster.options(1)).await.unwrap();
+    node.call(1_000).await.unwrap();
+    assert!(node.backup(cluster.dir.path().join("backup")).await.is_err());
+    node.call(0).await.unwrap();
+}
+
 /// Without tags, it leaves out a field that it then requires.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Tags {

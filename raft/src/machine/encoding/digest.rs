@@ -146,7 +146,13 @@ fn is_list(collection: &str) -> bool {
         ]
     });
     let collection = collection.trim_start_matches('&');
-    BEGINNINGS.iter().any(|beginning| collection.starts_with(beginning))
+    let Some(element) = BEGINNINGS.iter().find_map(|beginning| collection.strip_prefix(beginning)) else {
+        return false;
+    };
+    // In a flattened or internally tagged enum, serde copies each sequence into a list of its own, also a set.
+    let is_buffer_of_serde =
+        element.starts_with("serde::") && !crate::mutant!("machine-buffered-set-is-list");
+    !is_buffer_of_serde
 }
 
 /// In which digests the order of a value's parts counts.

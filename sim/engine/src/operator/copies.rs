@@ -65,15 +65,25 @@ impl<S: Service> Operator<'_, S> {
         self.wait_for_leader(&order[1..]).await?;
 
         self.pods.allow_exit(CONFLICT);
-        if self.random.chance(500) {
-            self.pods.start(first);
-            let has_started = || self.pods.raft(first).is_some();
-            self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some()).await?;
-            if has_started() {
-                return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
+        match self.random.below(3) {
+            0 => {
+                self.pods.start(first);
+                let has_started = || self.pods.raft(first).is_some();
+                self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some())
+                    .await?;
+                if has_started() {
+                    return Err(Failure::new(OLD_VOTER_HALTS, self.describe()));
+                }
             }
-        } else {
-            self.lead_until_called(&order).await?;
+            1 => self.lead_until_called(&order).await?,
+            _ => {
+                // Without writes, its entries look like those of the others.
+                self.pods.set_clients(false);
+                self.pods.set_list(first, pods::list_of_only(first));
+                self.pods.start(first);
+                self.wait(OLD_VOTER_HALTS, || self.pods.halt_marker(first).is_some()).await?;
+                self.pods.set_clients(true);
+            }
         }
         self.wipe(&[first]);
         self.pods.set_list(first, pods::list(self.size));

@@ -101,6 +101,12 @@ impl Follower {
                 report.problems.push(format!("leads to the wrong store: {problem}"));
             }
         }
+        // A leader has it in its own report.
+        if self.view().leads.is_none()
+            && let Some(split_brain) = self.notes().split_brain.clone()
+        {
+            report.problems.push(format!("has a source that differs: {split_brain}"));
+        }
         Some(FrontReport { member: self.own_id().0, ..report })
     }
 
