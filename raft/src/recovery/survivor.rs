@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::log::Log;
 use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
-use crate::core::{Index, LogId, Term};
+use crate::core::{Entry, Index, LogId, Payload, Term};
 use crate::datadir;
 use crate::disk::DirLock;
 use crate::history::{History, Outline};
@@ -108,7 +108,9 @@ fn expect_one_history<D: Recoverable>(survivors: &[Survivor<D>]) -> Result<(), R
         // A store that its log does not continue may be that of another cluster, which is only damage.
         let committed = survivor.committed().filter(|entry| survivor.holds(*entry)).max();
         let outline = survivor.outline(committed.unwrap_or_default());
-        if let Some((other, _)) = earlier.iter().find(|(_, its)| its.contradicts(&outline)) {
+        if let Some((other, _)) =
+            earlier.iter().find(|(other, its)| its.contradicts(&outline) || other.ends_differently(survivor))
+        {
             let paths = (other.dir.path().to_owned(), survivor.dir.path().to_owned());
             return Err(RecoveryError::OtherHistory { paths });
         }
@@ -313,11 +315,27 @@ impl<D: Recoverable> Survivor<D> {
         self.applied().chain(self.noted)
     }
 
+    /// `None` if it is not in the log, or damaged.
+    fn entry(&self, index: Index) -> Option<Entry> {
+        let log = self.log.as_ref().filter(|log| log.start().index < index && index <= log.last().index)?;
+        log.batches(index.prev(), index, 0).next()?.ok()?.pop()
+    }
+
+    /// Whether the two logs have other commands under one id where the shorter one ends. A short fork has no sample in the outlines.
+    fn ends_differently(&self, other: &Self) -> bool {
+        let Some((own_end, its_end)) = self.last().zip(other.last()) else { return false };
+        let index = own_end.index.min(its_end.index);
+        let Some((own, its)) = self.entry(index).zip(other.entry(index)) else { return false };
+        // A member may override the addresses in a configuration.
+        let has_command = [&own, &its].iter().any(|entry| matches!(entry.payload, Payload::Command(_)));
+        own.log_id() == its.log_id() && has_command && own.payload != its.payload
+    }
+
     /// Its outline, treating all entries up to `committed` as committed.
     pub(crate) fn outline(&self, committed: LogId) -> Outline {
         let history = History::load(&**self.dir.disk(), self.dir.path(), self.identity.incarnation);
         if let Some(log) = &self.log {
-            let read = |index: Index| log.batches(index.prev(), index, 0).next()?.ok()?.pop();
+            let read = |index| self.entry(index);
             history.complete_from_log(committed, log.start().index, |index| log.term_at(index), read);
         }
         history.jump_to(committed);

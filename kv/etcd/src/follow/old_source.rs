@@ -7,7 +7,7 @@ use kv::command::Revision;
 use tonic::Code;
 
 use super::copy::open_watch;
-use super::{Follower, Problem, Session};
+use super::{Follower, Problem, Session, has_own_keys};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
 pub(super) const JOB: &str = "old source";
@@ -76,12 +76,16 @@ impl Follower {
         Ok(())
     }
 
-    /// Reports what a forced promotion has left behind in the source, and new puts. New deletions do not count, because the source's
+    /// Reports what a forced promotion or a restore has left behind in the source, and new puts. New deletions do not count, because the source's
     /// leases expire by themselves.
     ///
     /// Returns after a quiet minute if there is nothing to report, so that the next address gets its turn.
     async fn report_writes(&self, session: &Session) -> Result<(), Problem> {
-        let uncopied = first_uncopied(self.view().state.gap_end, session.revision);
+        let view = self.view();
+        // A restore during the way back jumps too, and compacts up to the end of its jump.
+        let is_restored = has_own_keys(&view) && self.setup.front.is_some();
+        let jump_end = if is_restored { view.compacted } else { view.state.gap_end };
+        let uncopied = first_uncopied(jump_end, session.revision);
         let advice = how_to_list_writes(session.endpoint.name(), uncopied.unwrap_or(session.revision + 1));
         let lacking = format!(
             "the source has writes that this cluster lacks; {advice}. Take what you need, and stop the source"
