@@ -144,6 +144,9 @@ impl Drop for Copying {
 impl Cleanup for StoreCleanup {
     fn step(&self, spare_bytes: u64) -> Result<Option<u64>, StateMachineError> {
         self.store_dir.values.has_repairs.store(false, Ordering::Relaxed);
+        let blocks = Arc::clone(&self.shared.lock().versions.blocks);
+        blocks.engine().expect_files()?;
+        drop(blocks);
         Ok(raft::disk::written::as_cleanup(|| self.next(spare_bytes))?)
     }
 

@@ -257,4 +257,8 @@ impl Store for Engine {
     fn disk_bytes(&self) -> Result<u64, StoreError> {
         self.store().disk_bytes()
     }
+
+    fn expect_files(&self) -> Result<(), StoreError> {
+        self.store().expect_files()
+    }
 }

@@ -178,4 +178,13 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// The disk failed.
     fn disk_bytes(&self) -> Result<u64, StoreError>;
+
+    /// Checks that nobody has deleted its files. Open files keep working, so an idle member would count as a spare until its next flush.
+    ///
+    /// # Errors
+    /// They are gone.
+    #[doc(hidden)]
+    fn expect_files(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }

@@ -374,7 +374,12 @@ impl SledStore {
     }
 
     fn check_blobs(&self) -> Result<(), StoreError> {
-        let blobs = entries(&self.dir.join("blobs"))?.len();
+        let folder = self.dir.join("blobs");
+        // Somebody may tidy up empty folders. sled creates it again at its next start.
+        if matches!(folder.try_exists(), Ok(false)) {
+            return self.expect_files();
+        }
+        let blobs = entries(&folder)?.len();
         if blobs != 0 {
             let what = format!("a row was too large: there are {blobs} blobs, which sled never syncs");
             return Err(StoreError::corrupt(format!("flush the sled store {}", self.dir.display()), what));
@@ -390,6 +395,18 @@ impl SledStore {
 }
 
 impl Store for SledStore {
+    fn expect_files(&self) -> Result<(), StoreError> {
+        let path = self.dir.join("db");
+        if matches!(path.try_exists(), Ok(false)) && !raft::mutant!("deleted-store-is-spare") {
+            let deleted = io::Error::new(
+                io::ErrorKind::NotFound,
+                "it has been deleted or moved; start again, which rebuilds it",
+            );
+            return Err(StoreError::io(format!("keep {}", path.display()), deleted));
+        }
+        Ok(())
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let value = self.db.get(key).map_err(|error| self.fail("read", error))?;
         self.limit_cache(key)?;

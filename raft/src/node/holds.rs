@@ -22,11 +22,12 @@ impl<S: StateMachine> EventLoop<S> {
             return;
         }
         let configuration = self.raft.configuration();
-        let Some((stranger, at)) = strangers.iter().find(|(id, _)| configuration.is_voter(**id)) else {
-            return;
-        };
+        // The only voter's learners have only what it has committed, unless its disk is from before they got their votes.
+        let is_alone = is_only_voter(configuration, self.options.core.id) && !self.raft.is_damaged();
+        let counts = |id: NodeId| configuration.is_voter(id) || (is_alone && configuration.contains(id));
+        let Some((stranger, at)) = strangers.iter().find(|(id, _)| counts(**id)) else { return };
         let others = configuration.members().into_iter().filter(|id| !strangers.contains_key(id)).collect();
-        if !configuration.is_quorum(&others) {
+        if is_alone || !configuration.is_quorum(&others) {
             self.hold(&format!("member {} has committed another entry {at} than this one", stranger.0));
         }
     }
@@ -39,6 +40,8 @@ impl<S: StateMachine> EventLoop<S> {
         let configuration = self.raft.configuration();
         let is_outgrown =
             is_only_voter(configuration, self.options.core.id) && !configuration.has_ever_had(caller);
+        // Damage may have cut its log back to that time. It knows that, does not lead, and fetches the rest.
+        let is_outgrown = is_outgrown && !self.raft.is_damaged();
         if !is_outgrown || crate::mutant!("old-only-voter-stays") {
             return false;
         }

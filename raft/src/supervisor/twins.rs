@@ -81,7 +81,7 @@ impl Supervisor {
         raft: &RaftHandle<R>,
     ) -> TwinVerdict {
         let mut verdict = TwinVerdict::Start;
-        if is_only_voter(raft)
+        if leads_alone(raft).await
             && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
         {
             verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
@@ -101,8 +101,11 @@ impl Supervisor {
         let search = || async {
             let (found, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
             let configuration = Arc::clone(&raft.membership().borrow().configuration);
-            let outdated =
-                if is_only_voter(raft) { outdated_only_voter(&found, &configuration, cluster) } else { None };
+            let outdated = if leads_alone(raft).await {
+                outdated_only_voter(&found, &configuration, cluster)
+            } else {
+                None
+            };
             outdated.or_else(|| twin_in_the_cluster(&found.twins, cluster))
         };
         let mut leadership = raft.leadership();
@@ -200,4 +203,9 @@ impl Supervisor {
 
 fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {
     outdated_log::is_only_voter(&raft.membership().borrow().configuration, raft.id())
+}
+
+/// Damage may cut a log back to the time when its member was the only voter. That member knows it, and waits for the lost entries.
+async fn leads_alone<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {
+    is_only_voter(raft) && raft.status().await.is_some_and(|status| status.core.damaged.is_none())
 }

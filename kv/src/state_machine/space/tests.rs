@@ -176,6 +176,23 @@ fn a_command_that_changes_nothing_makes_no_snapshot_larger() {
 }
 
 #[test]
+fn an_idle_cleanup_fails_if_the_store_was_deleted_but_not_for_an_empty_folder() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("store");
+    let options = KvOptions::new(&dir, StoreKind::Sled(crate::store::SledOptions::new(&dir)));
+    let (mut machine, _reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+    let cleanup = machine.cleanup().unwrap();
+    let stores = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path().join("blobs"));
+    assert_eq!(stores.filter(|blobs| std::fs::remove_dir(blobs).is_ok()).count(), 1);
+    machine.begin_checkpoint().run().unwrap();
+    cleanup.step(u64::MAX).unwrap();
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    let error = cleanup.step(u64::MAX).unwrap_err().to_string();
+    assert!(error.contains("it has been deleted or moved"), "{error}");
+}
+
+#[test]
 fn the_node_is_told_while_the_store_is_copied() {
     let mut member = Member::with_values_of(400);
     let in_many_steps = KvOptions { step_bytes: 4_000, ..member.options.clone() };

@@ -104,6 +104,11 @@ impl Follower {
         if self.view().revision > 1 || raft::mutant!("empty-sites-wait") {
             return None;
         }
+        // It would follow that source first, which replaces its users.
+        let own = self.api.access().auth_of_member().await.ok()?;
+        if own.is_enabled() || !own.users().is_empty() {
+            return None;
+        }
         let (session, report) = self.empty_source().await?;
         awaits_source(&report).then_some(session)
     }
@@ -159,6 +164,11 @@ impl Follower {
         };
         let kept = format!("this cluster has the source's writes up to revision {revision}");
         let mut plan = vec![silence.to_string(), kept, loss];
+        if let Some((at, false, _)) = self.notes().hashes {
+            plan.push(format!(
+                "but the hashes DIFFERED at revision {at}, so this cluster may lack earlier writes too"
+            ));
+        }
         plan.extend(self.warn_of_silent_members(&answers));
         if *self.wants_snapshot.borrow() {
             plan.push("this cluster was waiting for a snapshot, so it may lack the last changes of users and passwords".to_owned());
