@@ -179,10 +179,10 @@ pub trait Store: Send + Sync {
     /// The disk failed.
     fn disk_bytes(&self) -> Result<u64, StoreError>;
 
-    /// Checks that nobody has deleted its files. Open files keep working, so an idle member would count as a spare until its next flush.
+    /// Checks that its files are there, and can be written. Otherwise an idle member would count as a spare until its next flush.
     ///
     /// # Errors
-    /// They are gone.
+    /// They are gone, or their file system is read-only.
     #[doc(hidden)]
     fn expect_files(&self) -> Result<(), StoreError> {
         Ok(())

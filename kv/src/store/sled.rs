@@ -397,14 +397,15 @@ impl SledStore {
 impl Store for SledStore {
     fn expect_files(&self) -> Result<(), StoreError> {
         let path = self.dir.join("db");
-        if matches!(path.try_exists(), Ok(false)) && !raft::mutant!("deleted-store-is-spare") {
-            let deleted = io::Error::new(
-                io::ErrorKind::NotFound,
-                "it has been deleted or moved; start again, which rebuilds it",
-            );
-            return Err(StoreError::io(format!("keep {}", path.display()), deleted));
-        }
-        Ok(())
+        let Err(error) = File::options().write(true).open(&path) else { return Ok(()) };
+        let why = match error.kind() {
+            _ if raft::mutant!("deleted-store-is-spare") => return Ok(()),
+            io::ErrorKind::NotFound => "it has been deleted or moved; start again, which rebuilds it",
+            io::ErrorKind::ReadOnlyFilesystem => "its file system has become read-only; check the disk",
+            // Such as a lack of file descriptors, which passes.
+            _ => return Ok(()),
+        };
+        Err(StoreError::io(format!("keep {}", path.display()), io::Error::new(error.kind(), why)))
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {

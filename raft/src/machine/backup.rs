@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::state::State;
 use super::versions::Versions;
-use crate::core::{Configuration, LogId, SnapshotMeta};
+use crate::core::{Configuration, LogId, NodeId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
 use crate::identity;
@@ -22,25 +22,25 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 /// Copies a snapshot to `path`, and verifies it on the way. An older file there stays until the new one is durable.
-pub(super) fn save(disk: &SharedDisk, mut frames: ChunkReader, path: &Path) -> io::Result<()> {
-    // Two backups to one path would share the temporary file, and one would rename the other's unfinished copy.
+pub(super) fn save(
+    disk: &SharedDisk,
+    member: NodeId,
+    mut frames: ChunkReader,
+    path: &Path,
+) -> io::Result<()> {
+    // If two backups to one path shared their temporary file, one would rename the other's unfinished copy. So each member has its
+    // own, and its backups take turns.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    let partial = path.with_added_extension("partial");
+    let partial = path.with_added_extension(format!("{}.partial", member.0));
     let mut copy = || {
         remove::file(disk.as_ref(), &partial, Replacement::Source)?;
         let (file, mut offset) = (disk.open(&partial, OpenMode::CreateNew)?, 0);
-        let own_inode = disk.inode(&partial)?;
         while let Some(frame) = frames.next_chunk()? {
             file.write_at(&frame, offset)?;
             offset += frame.len() as u64;
         }
         file.sync_data()?;
-        if disk.inode(&partial)? != own_inode {
-            return Err(io::Error::other(
-                "another process writes a backup to the same path; give each its own",
-            ));
-        }
         disk.rename(&partial, path)?;
         disk.sync_dir(path.parent().unwrap_or(path))
     };

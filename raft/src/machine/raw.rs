@@ -291,7 +291,9 @@ impl RawNode {
         let applied = self.read_unconverted(|last, _| last.index);
         let file = self.raft().snapshot_from(applied).await.map_err(io::Error::other)?;
         let (raft, disk) = (self.raft().clone(), Arc::clone(&self.environment.disk));
-        let save = move || backup::save(&disk, raft.snapshot_frames(&file)?, &path).map(|()| file.meta.last);
+        let save = move || {
+            backup::save(&disk, raft.id(), raft.snapshot_frames(&file)?, &path).map(|()| file.meta.last)
+        };
         let saved = run_on(&*self.environment.blocking.worker("snapshot"), save).await;
         let last = saved.unwrap_or_else(|| Err(io::Error::other(Reason::Stopped)))?;
         Ok(self.calls().shared.live().state.visible_id(last))

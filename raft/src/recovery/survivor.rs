@@ -108,9 +108,13 @@ fn expect_one_history<D: Recoverable>(survivors: &[Survivor<D>]) -> Result<(), R
         // A store that its log does not continue may be that of another cluster, which is only damage.
         let committed = survivor.committed().filter(|entry| survivor.holds(*entry)).max();
         let outline = survivor.outline(committed.unwrap_or_default());
-        if let Some((other, _)) =
-            earlier.iter().find(|(other, its)| its.contradicts(&outline) || other.ends_differently(survivor))
-        {
+        let differs = |(other, its): &&(&Survivor<D>, Outline)| {
+            its.contradicts(&outline)
+                || other.ends_differently(survivor)
+                || other.was_outgrown_by(survivor)
+                || survivor.was_outgrown_by(other)
+        };
+        if let Some((other, _)) = earlier.iter().find(differs) {
             let paths = (other.dir.path().to_owned(), survivor.dir.path().to_owned());
             return Err(RecoveryError::OtherHistory { paths });
         }
@@ -329,6 +333,19 @@ impl<D: Recoverable> Survivor<D> {
         // A member may override the addresses in a configuration.
         let has_command = [&own, &its].iter().any(|entry| matches!(entry.payload, Payload::Command(_)));
         own.log_id() == its.log_id() && has_command && own.payload != its.payload
+    }
+
+    /// Whether this directory is from a time when its member was the only voter, and the `other` has joined since. It may have led
+    /// again in the same term, which no outline shows if the other has joined by a snapshot.
+    fn was_outgrown_by(&self, other: &Self) -> bool {
+        let Some(log) = &self.log else { return false };
+        let formed = self.record.configuration();
+        let configuration = log.newest_configuration().unwrap_or(&formed);
+        // Damage can cut a log back to that time too.
+        self.damage.is_empty()
+            && self.lost().is_none()
+            && is_only_voter(configuration, self.identity.member)
+            && !configuration.has_ever_had(other.identity.member)
     }
 
     /// Its outline, treating all entries up to `committed` as committed.

@@ -104,7 +104,9 @@ async fn a_deep_state_is_saved_or_refused_and_overflows_no_stack() {
     let node = Node::<Chain>::start(cluster.options(1)).await.unwrap();
     node.call(1_000).await.unwrap();
     assert!(node.backup(cluster.dir.path().join("backup")).await.is_err());
-    node.call(0).await.unwrap();
+    node.call(3_000).await.unwrap();
+    let refusal = node.backup(cluster.dir.path().join("backup")).await.unwrap_err().to_string();
+    assert!(refusal.contains("nested too deeply"));
 }
 
 /// Without tags, it leaves out a field that it then requires.

@@ -14,6 +14,9 @@ use super::nested_options::SOME;
 use super::path::{PathError, key_name};
 use crate::core::SplitMix64;
 
+/// No deeper value can be decoded. Without a limit, a state that keeps growing would overflow the stack of every member.
+const DEPTH_MAX: u16 = 4_096;
+
 /// The two digests of a value.
 #[derive(Clone, Copy, Default)]
 pub(in crate::machine) struct Digests {
@@ -165,6 +168,7 @@ enum Order {
 
 struct Walk {
     job: Job,
+    depth: u16,
     /// How many `Some` are directly around the current value.
     somes: u8,
     has_nested_options: bool,
@@ -172,7 +176,18 @@ struct Walk {
 
 impl Walk {
     const fn new(job: Job) -> Self {
-        Self { job, somes: 0, has_nested_options: false }
+        Self { job, depth: 0, somes: 0, has_nested_options: false }
+    }
+
+    /// Walks through a part of the current value.
+    fn descend<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<Digests, PathError> {
+        if self.depth == DEPTH_MAX {
+            return Err(PathError::new("it is nested too deeply"));
+        }
+        self.depth += 1;
+        let digests = part.serialize(&mut *self);
+        self.depth -= 1;
+        digests
     }
 
     /// That of the tree, if one is being built.
@@ -412,7 +427,7 @@ struct Parts<'a> {
 
 impl Parts<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), PathError> {
-        let digests = value.serialize(&mut *self.walk);
+        let digests = self.walk.descend(value);
         let position = self.position;
         self.position += 1;
         self.add(Digests::default(), digests, &position)
@@ -422,7 +437,7 @@ impl Parts<'_> {
         if let Some(stack) = self.walk.stack() {
             stack.push(name.into());
         }
-        let digests = value.serialize(&mut *self.walk);
+        let digests = self.walk.descend(value);
         self.add(Digests::both(of_name(name)), digests, &name)
     }
 
@@ -525,7 +540,7 @@ impl ser::SerializeMap for Parts<'_> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), PathError> {
-        let digests = value.serialize(&mut *self.walk);
+        let digests = self.walk.descend(value);
         let name = std::mem::take(&mut self.key_name);
         self.add(self.key, digests, &name)
     }
