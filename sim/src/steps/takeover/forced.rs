@@ -84,19 +84,24 @@ impl Operator {
         }
         self.force(rest.clone(), FORCED).await?;
         // Nothing tells this front from one whose cluster is down.
-        self.until(PASSES, async |this| this.put_at_front(lone).await).await?;
+        let skipped = self.until(PASSES, async |this| this.put_at_front(lone).await).await?;
 
         self.note("the promoted members reach the source again");
         self.sites.network.heal_all();
         self.sites.separate(lone, rest.clone());
         self.until(HOLDS, async |this| match this.put_at_front(lone).await {
-            Ok(()) => Err(format!("{} still passes writes to the source", name(lone))),
+            Ok(_) => Err(format!("{} still passes writes to the source", name(lone))),
             Err(_) => Ok(()),
         })
         .await?;
         self.until(REPORTED, async |this| {
             let problems = this.report(rest.clone()).await?.problems.join("; ");
-            if problems.contains("has writes that this cluster lacks") { Ok(()) } else { Err(problems) }
+            // The advice must show the write from before the source was reached again, and not only later ones.
+            let first =
+                problems.split_once("--rev=").and_then(|(_, rest)| rest.split('`').next()?.parse().ok());
+            let is_reported = problems.contains("has writes that this cluster lacks")
+                && first.is_some_and(|first: i64| first <= skipped);
+            if is_reported { Ok(()) } else { Err(problems) }
         })
         .await
     }

@@ -7,7 +7,7 @@ use etcd::proto::etcdserverpb::auth_client::AuthClient;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::lease_client::LeaseClient;
 
-use super::clients::put;
+use super::clients::{put, revision};
 use super::sites::{CLIENTS, NEW, OLD, PASSWORD, name, own_address};
 use super::{Operator, SUCCEEDS};
 use crate::random::Random;
@@ -43,12 +43,13 @@ impl Operator {
         Ok(())
     }
 
-    pub(super) async fn put_at_front(&self, host: usize) -> Result<(), String> {
+    /// Returns the revision of the put.
+    pub(super) async fn put_at_front(&self, host: usize) -> Result<i64, String> {
         let mut kv = KvClient::new(self.sites.channel(format!("{}:front", name(host))));
         self.client
             .call(kv.put(put("passed", "", 0)))
             .await
-            .map(drop)
+            .map(|written| revision(written.header))
             .map_err(|status| format!("{}: {status}", name(host)))
     }
 
