@@ -133,6 +133,21 @@ fn a_new_leader_takes_only_a_short_segment_from_the_kept_space() {
 }
 
 #[test]
+fn a_vote_and_an_entry_that_are_said_to_fit_begin_no_segment() {
+    let case = Case::new();
+    let options = WalOptions { segment_bytes: 8192, recycled_max: 0 };
+    let mut wal = Wal::create(disk(), &case.dir, IDENTITY, options).unwrap();
+    wal.append(Some(vote(1, 1)), &[entry(1, 1, 50)]).unwrap();
+    wal.sync().unwrap();
+    // A command gets no new segment, because all the free space is kept.
+    wal.keep_free(u64::MAX / 2);
+    let mut entries = (1..8192).rev().map(|bytes| entry(2, 2, bytes));
+    let largest = entries.find(|entry| wal.make_room(true, Some(entry)).is_ok()).unwrap();
+    wal.append(Some(vote(2, 2)), &[largest]).unwrap();
+    assert_eq!(wal.segments.len(), 1);
+}
+
+#[test]
 fn a_conflicting_suffix_is_truncated() {
     let case = Case::new();
     let mut wal = case.create();
