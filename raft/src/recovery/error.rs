@@ -27,16 +27,6 @@ pub enum RecoveryError {
         /// The directory.
         path: PathBuf,
     },
-    /// A removed member was interrupted while it quarantined its files. Its next start would quarantine the recovered ones.
-    #[error(
-        "{} has a folder {}, into which a removed member has begun to move its files. If that has no file `identity`, move them back, \
-         and remove it. If it has one, it is a whole data directory: move it elsewhere, and recover it there",
-        .path.display(), crate::datadir::QUARANTINE_BEGUN
-    )]
-    PartlyQuarantined {
-        /// The directory.
-        path: PathBuf,
-    },
     /// Another process uses the directory.
     #[error("{} is in use by a node or by another recovery; stop it first", .path.display())]
     InUse {
@@ -61,16 +51,6 @@ pub enum RecoveryError {
         paths: (PathBuf, PathBuf),
         /// Their clusters.
         clusters: (u128, u128),
-    },
-    /// Two survivors have committed different entries, so neither log contains the other's writes.
-    #[error(
-        "{} and {} have committed different entries, as after a disk was put back to an earlier state; `raftkv conflict` compares them; \
-         give only the directories of the side that is to go on",
-        .paths.0.display(), .paths.1.display()
-    )]
-    OtherHistory {
-        /// The directories.
-        paths: (PathBuf, PathBuf),
     },
     /// No survivor has a usable state or entry.
     #[error("no entry can be read{}; restore a backup onto empty directories for all members, unless another member still has its data", .damage.iter().map(|line| format!(": {line}")).collect::<String>())]
@@ -127,6 +107,26 @@ pub enum RecoveryError {
     /// The program has a bug.
     #[error("the thread `recovery` has panicked; its message says where and why")]
     Panicked,
+    /// A removed member was interrupted while it quarantined its files. Its next start would quarantine the recovered ones.
+    #[error(
+        "{} has a folder {}, into which a removed member has begun to move its files. If that has no file `identity`, move them back, \
+         and remove it. If it has one, it is a whole data directory: move it elsewhere, and recover it there",
+        .path.display(), crate::datadir::QUARANTINE_BEGUN
+    )]
+    PartlyQuarantined {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// Two survivors have committed different entries, so neither log contains the other's writes.
+    #[error(
+        "{} and {} have committed different entries, as after a disk was put back to an earlier state; `raftkv conflict` compares them; \
+         give only the directories of the side that is to go on",
+        .paths.0.display(), .paths.1.display()
+    )]
+    OtherHistory {
+        /// The directories.
+        paths: (PathBuf, PathBuf),
+    },
 }
 
 /// The message, because this is how a program ends if its `main` returns the error.
