@@ -94,7 +94,8 @@ impl RawRecovery {
         Environment { clock, net, disk, blocking }: Environment,
         others: Vec<PathBuf>,
     ) -> Result<Self, RecoveryError> {
-        let (options, worker) = (&options.raft, blocking.worker_with_large_stack("recovery"));
+        let options = &options.raft;
+        let worker = blocking.worker_with_large_stack("recovery");
         let dir = |path| MachineDir::new(Arc::clone(&disk), path, Arc::clone(&versions));
         let own = dir(options.data_dir.clone());
         let dirs: Vec<MachineDir> = std::iter::once(own.clone()).chain(others.into_iter().map(dir)).collect();

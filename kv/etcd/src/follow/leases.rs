@@ -178,8 +178,10 @@ impl Follower {
         self.propose_leases(turn, changes).await?;
         let (earlier, others): (BTreeSet<_>, BTreeSet<_>) =
             marks.into_iter().partition(|mark| is_earlier(*mark, self.cluster(), turn));
-        for mark in earlier.into_iter().filter(|_| !is_last) {
-            session.revoke(mark).await?;
+        if !is_last {
+            for mark in earlier {
+                session.revoke(mark).await?;
+            }
         }
         Ok(!others.is_empty())
     }

@@ -244,7 +244,9 @@ fn assign_urls(
     let mut entries = found.iter_mut();
     for member in of_source {
         for (front, _) in entries.by_ref().take(member.client_ur_ls.len()) {
-            if let Some(own) = before.get(&member.id).filter(|_| !raft::mutant!("shared-url-listed-once")) {
+            if let Some(own) = before.get(&member.id)
+                && !raft::mutant!("shared-url-listed-once")
+            {
                 *front = *own;
             }
         }

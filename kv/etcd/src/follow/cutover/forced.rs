@@ -96,7 +96,7 @@ impl Follower {
             )
         };
         let silent = self.api.follow().members().into_iter().filter(|member| !answers.contains_key(member));
-        silent.filter(|_| self.setup.front.is_some()).map(warn).collect()
+        if self.setup.front.is_some() { silent.map(warn).collect() } else { Vec::new() }
     }
 
     /// Two empty sites that are each other's source wait for each other.
