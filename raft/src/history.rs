@@ -45,6 +45,9 @@ const OUTLINES_MAX: usize = 128;
 /// Which entries after the first one of a term get a mark.
 const SAMPLES: [u64; 4] = [1, 4, 16, 64];
 
+/// The entries between the first two of those. They get a mark only when the files of a stopped member are compared.
+const CLOSE_SAMPLES: [u64; 2] = [2, 3];
+
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
@@ -148,6 +151,19 @@ impl State {
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX));
             self.version += 1;
         }
+    }
+
+    /// Adds a mark among the others, or gives the one that is there its checksum.
+    fn insert(&mut self, mark: Mark) {
+        let at = self.marks.partition_point(|other| other.id.index < mark.id.index);
+        match self.marks.get_mut(at) {
+            Some(other) if other.id.index == mark.id.index => {
+                other.checksum = other.checksum.or(mark.checksum)
+            }
+            _ => self.marks.insert(at, mark),
+        }
+        self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX));
+        self.version += 1;
     }
 
     fn advance(&mut self, id: LogId) {
@@ -331,6 +347,26 @@ impl History {
         }
     }
 
+    /// Two copies of an only voter can lead the same term, and begin it with an equal entry. If one of them takes only a write or two,
+    /// no other sample shows that they differ. So this adds the [`CLOSE_SAMPLES`] of each term, as far as they can be `read`.
+    pub(crate) fn add_close_samples(&self, mut read: impl FnMut(Index) -> Option<Entry>) {
+        let mut state = self.lock();
+        let mut term_starts = Vec::from_iter(state.marks.iter().map(|mark| mark.id));
+        term_starts.dedup_by_key(|id| id.term);
+        for start in term_starts {
+            for offset in CLOSE_SAMPLES {
+                let index = Index(start.index.0.saturating_add(offset));
+                if index <= state.head.index
+                    && let Some(entry) = read(index)
+                    && entry.term == start.term
+                    && !crate::mutant!("short-fork-unsampled")
+                {
+                    state.insert(Mark { id: entry.log_id(), checksum: Some(checksum(&entry.payload)) });
+                }
+            }
+        }
+    }
+
     /// A state ends with this entry.
     pub(crate) fn jump_to(&self, last: LogId) {
         self.lock().advance(last);
@@ -460,6 +496,22 @@ mod tests {
         let (ours, terms) = (of(&log(&[1; 3], "x")), [1; 900]);
         assert!(differ(&ours, &of(&log(&terms, "y"))) && ours.strangers().contains_key(&NodeId(2)));
         assert!(!differ(&ours, &of(&log(&terms, "x"))) && ours.strangers().is_empty());
+    }
+
+    #[test]
+    fn the_logs_of_stopped_members_show_a_fork_of_one_write() {
+        let stopped = |entries: &[Entry]| {
+            let history = of(entries);
+            history.add_close_samples(|index| entries.get(index.0 as usize - 1).cloned());
+            history.outline()
+        };
+        let recovered = log(&[1, 2, 2, 2, 2, 2, 2, 3], "x");
+        for length in 3..=6 {
+            let mut copy = recovered[..length].to_vec();
+            assert!(!stopped(&copy).contradicts(&stopped(&recovered)));
+            copy[length - 1].payload = Payload::Command("y".into());
+            assert!(stopped(&copy).contradicts(&stopped(&recovered)), "entry {length}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::log::Log;
 use super::{Damage, Progress, Recoverable, RecoveryError, failed, lock};
-use crate::core::{Entry, Index, LogId, Payload, Term};
+use crate::core::{Configuration, Entry, Index, LogId, Payload, Term};
 use crate::datadir;
 use crate::disk::DirLock;
 use crate::history::{History, Outline};
@@ -338,14 +338,22 @@ impl<D: Recoverable> Survivor<D> {
     /// Whether this directory is from a time when its member was the only voter, and the `other` has joined since. It may have led
     /// again in the same term, which no outline shows if the other has joined by a snapshot.
     fn was_outgrown_by(&self, other: &Self) -> bool {
-        let Some(log) = &self.log else { return false };
-        let formed = self.record.configuration();
-        let configuration = log.newest_configuration().unwrap_or(&formed);
-        // Damage can cut a log back to that time too.
-        self.damage.is_empty()
-            && self.lost().is_none()
-            && is_only_voter(configuration, self.identity.member)
-            && !configuration.has_ever_had(other.identity.member)
+        self.configuration_as_only_voter().is_some_and(|it| !it.has_ever_had(other.identity.member))
+    }
+
+    /// Its newest configuration, if it is the only voter in that. `None` with damage, which can cut a log back to such a time.
+    fn configuration_as_only_voter(&self) -> Option<Configuration> {
+        let log = self.log.as_ref()?;
+        let configuration =
+            log.newest_configuration().cloned().unwrap_or_else(|| self.record.configuration());
+        let is_intact = self.damage.is_empty() && self.lost().is_none();
+        (is_intact && is_only_voter(&configuration, self.identity.member)).then_some(configuration)
+    }
+
+    /// The last entry that it knows to be committed. The only voter commits each entry by storing it, long before its state shows that.
+    pub(crate) fn last_committed(&self) -> LogId {
+        let stored_alone = self.configuration_as_only_voter().and(self.last());
+        self.committed().chain(stored_alone).max().unwrap_or_default()
     }
 
     /// Its outline, treating all entries up to `committed` as committed.
@@ -356,6 +364,7 @@ impl<D: Recoverable> Survivor<D> {
             history.complete_from_log(committed, log.start().index, |index| log.term_at(index), read);
         }
         history.jump_to(committed);
+        history.add_close_samples(|index| self.entry(index));
         history.outline()
     }
 

@@ -54,8 +54,7 @@ impl<D: Recoverable> MemberDir for D {
 
     fn fingerprints(&self) -> io::Result<Outline> {
         let member = Survivor::read(self).map_err(unreadable)?;
-        let committed = member.committed().max().unwrap_or_default();
-        Ok(member.outline(committed))
+        Ok(member.outline(member.last_committed()))
     }
 
     fn voters(&self) -> io::Result<usize> {
