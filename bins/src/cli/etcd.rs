@@ -54,6 +54,9 @@ pub(crate) struct EtcdArgs {
     /// The keys in that file that are no flags.
     #[arg(skip)]
     pub(crate) unknown_keys: Vec<String>,
+    /// Whether that file has an empty list of members.
+    #[arg(skip)]
+    pub(crate) has_empty_list_in_file: bool,
     /// This member's name [default: default]
     #[arg(long)]
     name: Option<String>,

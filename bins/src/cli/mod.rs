@@ -412,7 +412,8 @@ impl ServeArgs {
 
     /// The same if the only list is an empty flag. `given` is the command line as it was typed.
     pub(crate) fn check_list_is_not_empty(&self, given: &[OsString]) -> Result<(), ConfigError> {
-        if self.names_members() && !self.etcd.has_list() && etcd::has_empty_list_flag(given) {
+        let is_empty = etcd::has_empty_list_flag(given) || self.etcd.has_empty_list_in_file;
+        if self.names_members() && !self.etcd.has_list() && is_empty {
             let message = "--initial-cluster or --initial-cluster-file is empty; list the members, or leave the flag out for a cluster of one";
             return Err(ConfigError::Value(message.to_owned()));
         }
@@ -430,24 +431,23 @@ impl ServeArgs {
         let file =
             etcd::flags_of_file(&read_text(&path)?, &serve_command()).map_err(|message| wrong(&message))?;
         let (mut args, log_format) = Self::of_flags(file.flags).map_err(|message| wrong(&message))?;
-        (args.etcd.config_file, args.etcd.unknown_keys) = (Some(path), file.unknown_keys);
+        args.etcd.config_file = Some(path);
+        args.etcd.unknown_keys = file.unknown_keys;
+        args.etcd.has_empty_list_in_file = file.has_empty_list;
         args.self_healing = self.self_healing.or(args.self_healing);
         args.etcd.take_list_file_of(&self.etcd);
-        let root_password_file =
-            self.start.root_password_file.clone().or(args.start.root_password_file.take());
-        let mut args = Self {
+        let args = Self {
             config: self.config,
             join: self.join,
             stop_with_stdin: self.stop_with_stdin,
             placement: self.placement.or(args.placement.clone()),
-            backups: self.backups,
-            start: self.start,
+            backups: self.backups.or(args.backups),
+            start: self.start.or(args.start),
             follow: if self.follow.source.urls().is_empty() { args.follow.clone() } else { self.follow },
             client_threads: self.client_threads.or(args.client_threads),
             memory_bytes: self.memory_bytes.or(args.memory_bytes),
             ..args
         };
-        args.start.root_password_file = root_password_file;
         Ok((args, log_format))
     }
 

@@ -42,6 +42,18 @@ type Clusters = Vec<u128>;
 type Wanted = Option<u128>;
 
 impl StartArgs {
+    /// Takes the settings that these lack from `file`.
+    pub(crate) fn or(self, file: Self) -> Self {
+        Self {
+            restore: self.restore.flatten().map(Some).or(file.restore),
+            recover: self.recover.flatten().map(Some).or(file.recover),
+            guard_backups: self.guard_backups.or(file.guard_backups),
+            abandon: Some([self.abandon, file.abandon].into_iter().flatten().flatten().collect()),
+            cluster_id: self.cluster_id.flatten().map(Some).or(file.cluster_id),
+            root_password_file: self.root_password_file.or(file.root_password_file),
+        }
+    }
+
     pub(crate) fn restore(&self) -> Option<&ForMember<PathBuf>> {
         self.restore.as_ref()?.as_ref()
     }

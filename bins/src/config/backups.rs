@@ -53,11 +53,19 @@ pub(super) fn keep_in_file<'de, D: Deserializer<'de>>(value: D) -> Result<Option
 }
 
 impl BackupArgs {
+    /// Takes the settings that these lack from `file`.
+    pub(crate) fn or(self, file: Self) -> Self {
+        Self {
+            backup_dir: self.backup_dir.or(file.backup_dir),
+            backup_interval: self.backup_interval.or(file.backup_interval),
+            backup_keep: self.backup_keep.or(file.backup_keep),
+        }
+    }
+
     /// The schedule from these flags and from the file, if there is one.
     pub(super) fn schedule(self, file: Self) -> Result<Option<BackupSchedule>, String> {
-        let (interval, keep) =
-            (self.backup_interval.or(file.backup_interval), self.backup_keep.or(file.backup_keep));
-        match self.backup_dir.or(file.backup_dir) {
+        let Self { backup_dir, backup_interval: interval, backup_keep: keep } = self.or(file);
+        match backup_dir {
             _ if keep == Some(0) => Err("backup_keep (--backup-keep) must be at least 1".to_owned()),
             Some(dir) if dir.as_os_str().is_empty() => Err("backup_dir is empty".to_owned()),
             Some(dir) => Ok(Some(BackupSchedule {

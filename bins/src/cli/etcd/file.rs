@@ -8,6 +8,23 @@ use yaml_rust2::parser::{Event, EventReceiver, Parser};
 use yaml_rust2::scanner::TScalarStyle;
 use yaml_rust2::yaml::Hash;
 
+/// The keys that only raftkv reads, beside those that it also takes from etcd's variables.
+const OWN_KEYS: [&str; 13] = [
+    "abandon",
+    "backup-dir",
+    "backup-interval",
+    "backup-keep",
+    "client-listen",
+    "cluster-id",
+    "guard-backups",
+    "id",
+    "member",
+    "peer-listen",
+    "recover",
+    "restore",
+    "root-password-file",
+];
+
 /// Builds the first document as etcd reads it. Unlike the library's loader, it lets the last of two equal keys win,
 /// merges the keys of `<<`, and ignores the case of keys.
 #[derive(Default)]
@@ -107,6 +124,8 @@ pub(crate) struct FileFlags {
     pub(crate) flags: Vec<String>,
     /// The keys that are no flags. etcd ignores them, so files keep those of older versions.
     pub(crate) unknown_keys: Vec<String>,
+    /// Whether the list of members is `""` or `[]`, as a template leaves it whose variable is not set.
+    pub(crate) has_empty_list: bool,
 }
 
 /// Reads the text of a configuration file. `serve` has the flags that it can set.
@@ -125,10 +144,12 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut file = FileFlags::default();
     let Some(document) = loader.document.filter(|document| !document.is_null()) else { return Ok(file) };
     let mut known = super::flags_of_etcd(serve);
-    known.extend(["id", "member", "peer-listen", "client-listen", "root-password-file"].map(str::to_owned));
+    known.extend(OWN_KEYS.map(str::to_owned));
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {
+            // etcd's sample file has this key without a value.
+            file.has_empty_list |= super::list::FLAGS.contains(&flag) && !yaml.is_null();
             return Ok(());
         }
         if known.contains(flag) {

@@ -8,12 +8,12 @@ use raft::address;
 use super::{ClusterState, EtcdArgs, wrong};
 use crate::config::{ConfigError, read_text, units};
 
+/// The two flags.
+pub(super) const FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-file"];
+
 /// Whether the command line has one of the two flags with an empty value, as from a variable of a script that is not set.
 pub(crate) fn has_empty_list_flag(args: &[OsString]) -> bool {
-    let is_list_flag = |arg: &str| {
-        arg.starts_with('-')
-            && ["initial-cluster", "initial-cluster-file"].contains(&arg.trim_start_matches('-'))
-    };
+    let is_list_flag = |arg: &str| arg.starts_with('-') && FLAGS.contains(&arg.trim_start_matches('-'));
     let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
     let is_empty_list = |flag: &str, value: &str| is_list_flag(flag) && units::items(value).next().is_none();
     args.iter().filter_map(|arg| arg.split_once('=')).any(|(flag, value)| is_empty_list(flag, value))

@@ -314,6 +314,25 @@ fn a_list_file_and_a_root_password_count_with_a_configuration_file() {
 }
 
 #[test]
+fn the_guards_of_a_start_also_count_in_the_file_of_etcd() {
+    let yaml = tempfile::NamedTempFile::new().unwrap();
+    let with_file = |text: &str| {
+        std::fs::write(&yaml, text).unwrap();
+        let line = format!("--config-file {} --backup-keep 3", yaml.path().display());
+        serve(&line).with_config_file(None).unwrap().0
+    };
+    for (id, number) in [("a".repeat(32), u128::MAX / 15 * 10), (format!("{:032}", 12), 0x12)] {
+        assert_eq!(with_file(&format!("cluster-id: '{id}'")).start.cluster(), Some(number));
+    }
+    let args = with_file("guard-backups: true\nbackup-dir: /b\nbackup-keep: 9");
+    assert!(args.start.guards_backups());
+    let backups = args.node_config(None, None).unwrap().backups.unwrap();
+    assert_eq!((backups.dir, backups.keep), ("/b".into(), 3));
+    let passes = |list| with_file(&format!("initial-cluster: {list}")).check_list_is_not_empty(&[]).is_ok();
+    assert_eq!(["''", "[]", ""].map(passes), [false, false, true]);
+}
+
+#[test]
 fn values_can_be_written_in_many_ways() {
     let plain = "--max-request-bytes 2097152 --heartbeat-interval 100 --election-timeout 2000 --snapshot-count 100000 \
                  --auto-compaction-mode revision --auto-compaction-retention 1000000 --log-level warn --auto-tls=true \
