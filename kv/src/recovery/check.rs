@@ -46,6 +46,9 @@ pub fn check(
     on_panic: impl FnOnce(Vec<Finding>) + 'static,
 ) -> Result<Vec<Finding>, RecoveryError> {
     let (mut check, logs) = (Check { dir, findings: Vec::new() }, dir.path.join(datadir::LOGS));
+    if check.exists(&dir.path.join(datadir::QUARANTINE_BEGUN))? {
+        return Err(raft::recovery::RecoveryError::PartlyQuarantined { path: dir.path.clone() }.into());
+    }
     let is_restored = check.exists(&restore_dir(&dir.path))?;
     if !check.exists(&dir.path.join(IDENTITY_FILE))? && !check.exists(&logs)? && !is_restored {
         return match identity::refuse_orphans(&*dir.disk, &dir.path) {

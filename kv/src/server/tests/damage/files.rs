@@ -367,6 +367,8 @@ fn a_member_that_has_begun_its_quarantine_is_not_recovered() {
         std::fs::create_dir(members.path(0, "removed.new")).unwrap();
         let refused = Recovery::prepare(&[members.data_dir(0)], &mut |_| {}).err().unwrap().to_string();
         assert!(refused.contains("has a folder removed.new"), "{refused}");
+        let unchecked = recovery::check(&members.data_dir(0), &mut |_| {}, |_| {}).unwrap_err().to_string();
+        assert_eq!(unchecked, refused);
     });
 }
 
