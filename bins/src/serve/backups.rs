@@ -47,13 +47,21 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// The scheduled backups of one member.
 pub(super) struct Backups {
     schedule: BackupSchedule,
-    data_dir: PathBuf,
+    data_disk: DataDisk,
     /// When the newest backup was saved, in ms since the Unix epoch; 0 if there is none.
     newest_ms: Arc<AtomicI64>,
     /// Whether the last attempt has failed.
     is_failing: Arc<AtomicBool>,
     count_failure: Box<dyn Fn() + Send + Sync>,
     worker: Arc<dyn Worker>,
+}
+
+/// The disk of the member's data, which the backups may share.
+#[derive(Clone)]
+struct DataDisk {
+    dir: PathBuf,
+    /// What a backup leaves free for writes, beside the cleanup reserve and above the critical limit.
+    write_room_bytes: u64,
 }
 
 fn failed(error: impl ToString) -> Failure {
@@ -152,9 +160,12 @@ impl Backups {
         });
         let help = "The number of scheduled backups that have failed.";
         let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));
+        // Writes are refused at the low limit. As much again stays free, so that they do not reach it right after a backup.
+        let write_room_bytes =
+            config.disk.free_low_bytes.saturating_mul(2).saturating_sub(config.disk.free_critical_bytes);
         Ok(Some(Self {
             schedule,
-            data_dir: config.data_dir.clone(),
+            data_disk: DataDisk { dir: config.data_dir.clone(), write_room_bytes },
             newest_ms,
             is_failing: Arc::default(),
             count_failure,
@@ -219,9 +230,9 @@ impl Backups {
         if self.until_due(folder).await?.is_zero() {
             let (saved_at, keep) = (Timestamp::now(), self.schedule.keep);
             let (file, raft) = (raft.snapshot().await.map_err(failed)?, raft.clone());
-            let data_dir = self.data_dir.clone();
+            let data_disk = self.data_disk.clone();
             let save = move |folder: &Folder| {
-                folder.expect_no_use_of_reserve(&data_dir, &raft, file.bytes)?;
+                folder.expect_room_for_writes(&data_disk, &raft, file.bytes)?;
                 let (path, Verified { revision, lost }) = folder.save(&raft, &file, saved_at)?;
                 tracing::info!(file = %path.display(), revision, "saved a backup");
                 for version in &lost {
@@ -345,21 +356,22 @@ impl Folder {
         Ok(Some(lock))
     }
 
-    /// On the disk of the data, a backup must leave the cleanup reserve. Otherwise not even a delete could free space there.
-    fn expect_no_use_of_reserve(
+    /// On the disk of the data, a backup must not take the space that writes and deletes need.
+    fn expect_room_for_writes(
         &self,
-        data_dir: &Path,
+        data_disk: &DataDisk,
         raft: &RaftHandle<Response>,
         bytes: u64,
     ) -> Result<(), Failure> {
         let device = |dir: &Path| RealDisk.inode(dir).ok().flatten().map(|(device, _)| device);
         let spare = raft::internal::spare_space(raft);
         let Some(spare_bytes) = spare.measured_bytes() else { return Ok(()) };
-        if device(&self.dir) != device(data_dir) || bytes + spare.cleanup_bytes() <= spare_bytes {
+        let kept_bytes = spare.cleanup_bytes().saturating_add(data_disk.write_room_bytes);
+        if device(&self.dir) != device(&data_disk.dir) || bytes <= spare_bytes.saturating_sub(kept_bytes) {
             return Ok(());
         }
         Err(failed(format!(
-            "{} is on the disk of the data, and a backup of {} would take the space that deletes need; choose another disk, or move \
+            "{} is on the disk of the data, and a backup of {} would take the space that writes need; choose another disk, or move \
              the oldest backups elsewhere and keep fewer",
             self.dir.display(),
             size(bytes)

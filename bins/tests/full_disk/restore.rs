@@ -153,13 +153,14 @@ fn a_full_backup_directory_is_reported_and_keeps_its_backups() {
     assert!(files(Path::new(&dir)).iter().any(|path| path.metadata().unwrap().len() > 600 << 10));
     drop(node);
 
-    // On the disk of the data, backups stop while a delete still fits.
+    // On the disk of the data, backups stop while writes still fit.
     let mut node = on_disk_of(64 * MIB, "data");
     node.start(&["--backup-dir", &node.path("data/backups"), "--backup-interval", "1s"]);
     let client = client(std::slice::from_ref(&node.client), 1);
     for n in 0..16 {
         run(client.put(format!("k{n}"), random_value(n, 600 << 10))).unwrap();
     }
-    run(eventually("the backups stop", || async { node.log().contains("the space that deletes need") }));
+    run(eventually("the backups stop", || async { node.log().contains("the space that writes need") }));
+    run(client.put("after", "1")).unwrap();
     run(client.delete(KeyRange::Key("k0".into()), false)).unwrap();
 }
