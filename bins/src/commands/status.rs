@@ -368,9 +368,13 @@ fn short_of_space(report: &NodeReport) -> Option<String> {
 
 /// What the leader refuses because too few voters have disk space, by their last reports to it.
 fn refused_for_space(leader: &NodeReport) -> Option<String> {
-    let refused = match Writes::under(leader)? {
-        Writes::None => "writes and deletes",
-        Writes::Deletes => "writes",
+    let (refused, way_out) = match Writes::under(leader)? {
+        Writes::None => (
+            "writes and deletes",
+            "Leases do not expire meanwhile. After a large delete, compact up to the newest revision; otherwise free space outside the \
+             data directories",
+        ),
+        Writes::Deletes => ("writes", "Delete keys and compact, or enlarge the disks"),
         Writes::All => return None,
     };
     let advice = if leader.peers.iter().any(|peer| !peer.answers && leader.voters.contains(&peer.id)) {
@@ -378,7 +382,7 @@ fn refused_for_space(leader: &NodeReport) -> Option<String> {
     } else {
         ""
     };
-    Some(format!("{refused} are refused until a majority of voters has more disk space{advice}\n"))
+    Some(format!("{refused} are refused until a majority of voters has more disk space{advice}. {way_out}\n"))
 }
 
 /// Notes about unusual states, from the leader's status.
