@@ -333,6 +333,32 @@ fn a_store_that_replaces_the_source_after_a_cut_gets_a_mark() {
 }
 
 #[test]
+fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
+    let mut old = Single::started(&[]);
+    expect(&old, "put k 1", 0, "");
+    let mut node = Single::new();
+    let flags = [source(&old), format!("--front=http://{}", node.spare)];
+    node.start(&[&flags[0], &flags[1]]);
+    expect(&node, "cut --skip-address-check", 0, "takes writes");
+    let [data, backup] = ["data", "backup"].map(|name| PathBuf::from(old.path(name)));
+    old.process = None;
+    testkit::files::copy_folder(&data, &backup);
+    old.start(&[]);
+    expect(&node, "put k 2", 0, "");
+    expect(&node, "cut back", 0, "");
+
+    old.process = None;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&backup, &data).unwrap();
+    old.start(&[]);
+    wait_for(&node, "status", "follows no source");
+    node.start(&[&flags[0], &flags[1]]);
+    let put = || raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "2"], "");
+    run(eventually("the front passes its clients", || ready(put().status.success())));
+    expect(&old, "get k", 0, "3");
+}
+
+#[test]
 fn a_leader_without_a_source_is_replaced() {
     let (old, mut cluster) = (Single::started(&[]), Cluster::configured());
     for id in [1, 2] {

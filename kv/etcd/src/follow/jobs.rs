@@ -46,12 +46,15 @@ impl Follower {
                 matches!(view.state.phase, Phase::Mirroring | Phase::TookOver) || has_own_keys(view);
             (self.setup.front.is_some() && may_have_cut).then_some(())
         };
+        let is_stranded_with_front = |view: &FollowView| {
+            (self.setup.front.is_some() && view.state.phase == Phase::Stranded).then_some(())
+        };
         // The old source may be left only on the machine of a follower, behind its front.
         let watches_old_source = move |view: &FollowView| {
             let may_reach_it = view.leads.is_some() || self.setup.front.is_some();
             (has_left(view) && may_reach_it).then_some(view.leads)
         };
-        let jobs: [BoxFuture<'_, Infallible>; 15] = [
+        let jobs: [BoxFuture<'_, Infallible>; 16] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
             Box::pin(self.outlast_switches()),
@@ -67,6 +70,7 @@ impl Follower {
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
             Box::pin(self.job(leases::JOB, hides_source, || self.keep_alive())),
             Box::pin(self.job("call off", may_be_orphan, || self.call_off_orphan())),
+            Box::pin(self.job("stale mark", is_stranded_with_front, || self.revoke_stale_marks())),
         ];
         futures_util::future::select_all(jobs).await.0
     }

@@ -128,8 +128,13 @@ impl Follower {
         tracing::warn!("marking the source as outdated, because this cluster takes the writes");
         self.set_mark(session, state.turn).await?;
         // An operator who gives this cluster up revokes one mark.
+        self.revoke_marks_before(session, state.turn).await
+    }
+
+    /// Revokes the marks that this cluster has set before `turn`.
+    pub(super) async fn revoke_marks_before(&self, session: &Session, turn: u64) -> Result<(), Problem> {
         for lease in session.leases().await? {
-            if is_earlier(lease, self.cluster(), state.turn) {
+            if is_earlier(lease, self.cluster(), turn) {
                 session.revoke(lease).await?;
             }
         }

@@ -38,6 +38,20 @@ impl Follower {
         }
     }
 
+    /// After `cut back`, a restore of the source can bring back the mark of that cut. This cluster cannot follow any more, and the source
+    /// takes the writes. A front that starts would hold its clients for ever, so each member revokes that mark behind its own front.
+    pub(super) async fn revoke_stale_marks(&self) -> Result<(), Problem> {
+        let turn = self.view().state.turn;
+        while !raft::mutant!("stale-mark-holds") {
+            // A source that is gone for good is no problem.
+            if let Ok(session) = self.setup.source.session_at(0, 0).await {
+                let _ = self.revoke_marks_before(&session, turn).await;
+            }
+            self.sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
     /// Reports a split brain. It does not close the source: a forced promotion may be a drill beside production.
     ///
     /// A recovery or a restore gives the source another id, and may leave only one of its machines. So any store but this cluster counts,
