@@ -97,7 +97,7 @@ pub struct FollowState {
     pub phase: Phase,
     /// How often the phase has changed.
     pub turn: u64,
-    /// The source's cluster id in etcd's API; 0 without one.
+    /// The source's cluster id in etcd's API; 0 without one, and after a recovery.
     pub source: u64,
     /// Why this turn has begun, if something failed.
     pub failure: String,

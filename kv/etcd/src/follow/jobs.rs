@@ -7,6 +7,7 @@ use kv::follow::{Phase, Via};
 use kv::server::FollowView;
 use raft::clock::BoxFuture;
 
+use super::old_source::has_lost_track_of_source;
 use super::{
     Follower, Notes, Problem, copies, copy, has_own_keys, hashes, is_switching, leases, mirror, mirrors,
     old_source, upkeep,
@@ -46,8 +47,8 @@ impl Follower {
                 matches!(view.state.phase, Phase::Mirroring | Phase::TookOver) || has_own_keys(view);
             (self.setup.front.is_some() && may_have_cut).then_some(())
         };
-        let is_stranded_with_front = |view: &FollowView| {
-            (self.setup.front.is_some() && view.state.phase == Phase::Stranded).then_some(())
+        let may_meet_stale_mark = |view: &FollowView| {
+            (self.setup.front.is_some() && has_lost_track_of_source(&view.state)).then_some(())
         };
         // The old source may be left only on the machine of a follower, behind its front.
         let watches_old_source = move |view: &FollowView| {
@@ -70,7 +71,7 @@ impl Follower {
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
             Box::pin(self.job(leases::JOB, hides_source, || self.keep_alive())),
             Box::pin(self.job("call off", may_be_orphan, || self.call_off_orphan())),
-            Box::pin(self.job("stale mark", is_stranded_with_front, || self.revoke_stale_marks())),
+            Box::pin(self.job("stale mark", may_meet_stale_mark, || self.revoke_stale_marks())),
         ];
         futures_util::future::select_all(jobs).await.0
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv::backup::REVISION_BUMP;
 use kv::command::Revision;
+use kv::follow::{FollowState, Phase};
 use tonic::Code;
 
 use super::copy::open_watch;
@@ -135,6 +136,14 @@ impl Follower {
     }
 }
 
+/// Whether this cluster was following when its source lost revisions. No cut was in force then, so its earlier marks are stale.
+///
+/// A recovery strands a cluster too, also in the middle of a switch. The source may then lack writes, and its mark must stay. Such a
+/// cluster has forgotten the id of its source.
+pub(super) fn has_lost_track_of_source(state: &FollowState) -> bool {
+    state.phase == Phase::Stranded && (state.source != 0 || raft::mutant!("recovery-revokes-mark"))
+}
+
 /// The first revision of a source at revision `theirs` that a forced promotion has skipped. Its jump ends at `gap_end`. Any other gap
 /// came from the source, which is beyond it.
 fn first_uncopied(gap_end: Revision, theirs: Revision) -> Option<Revision> {
@@ -150,6 +159,15 @@ pub(super) fn how_to_list_writes(source: &str, first: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recovered_cluster_takes_no_mark_for_stale() {
+        let mut state = FollowState::default();
+        state.phase = Phase::Stranded;
+        assert!(!has_lost_track_of_source(&state));
+        state.source = 7;
+        assert!(has_lost_track_of_source(&state));
+    }
 
     #[test]
     fn the_revisions_that_a_forced_promotion_has_skipped_are_found() {
