@@ -111,7 +111,7 @@ impl<S: StateMachine> EventLoop<S> {
 
     /// On each tick, stops reaching members that no longer need this node, and handles this node's own removal.
     pub(super) fn tick_membership(&mut self) {
-        if self.peers.retains_any() {
+        if self.peers.is_in_transition() {
             self.peers.follow(&self.raft, false);
         }
         let known = self.known_removed();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::{Configuration, Message, MessageBody, NodeId, Raft, Term};
+use crate::outdated_log::is_only_voter;
 use crate::snapshot::SnapshotFile;
 use crate::transport::{PeerState, Transport};
 
@@ -22,6 +23,8 @@ pub(crate) struct Peers {
     addresses: BTreeMap<NodeId, String>,
     observer: Option<Arc<dyn Observer>>,
     reached: Reached,
+    /// See [`unstored_newcomers`].
+    held_off: BTreeSet<NodeId>,
 }
 
 /// Nodes outside the configuration: those that are still reached, and those that may be told that they were removed.
@@ -37,7 +40,7 @@ impl Peers {
         addresses: BTreeMap<NodeId, String>,
         observer: Option<Arc<dyn Observer>>,
     ) -> Self {
-        Self { transport, addresses, observer, reached: Reached::default() }
+        Self { transport, addresses, observer, reached: Reached::default(), held_off: BTreeSet::new() }
     }
 
     /// See [`Transport::note_append`].
@@ -85,6 +88,8 @@ impl Peers {
 
     /// Updates the nodes that the transport reaches. `changed`: the configuration in force has changed.
     pub(crate) fn follow(&mut self, raft: &Raft, changed: bool) {
+        self.held_off = unstored_newcomers(raft);
+        self.transport.hold_off(self.held_off.clone());
         let reached = Reached { retained: retained(raft), removed: removed(raft) };
         if changed || reached != self.reached {
             let (configuration, removed) = (raft.configuration(), reached.removed.clone());
@@ -98,9 +103,9 @@ impl Peers {
         self.transport.set_leadership(has_leader, raft.last_log_id());
     }
 
-    /// Whether some nodes are reached that may soon not be needed.
-    pub(crate) fn retains_any(&self) -> bool {
-        !self.reached.retained.is_empty()
+    /// Whether some nodes are reached that may soon not be needed, or may soon join.
+    pub(crate) fn is_in_transition(&self) -> bool {
+        !self.reached.retained.is_empty() || !self.held_off.is_empty()
     }
 
     pub(crate) async fn shutdown(&self) {
@@ -144,6 +149,17 @@ fn retained(raft: &Raft) -> BTreeSet<NodeId> {
     retained.extend(raft.status().peers.iter().map(|peer| peer.id));
     retained.retain(|id| !now.contains(*id));
     retained
+}
+
+/// The members that the only voter has added by entries which are not on its disk yet. They must not join before that.
+///
+/// After a crash, the only voter would not know them. It would take them for proof that its directory is an old one, and halt.
+fn unstored_newcomers(raft: &Raft) -> BTreeSet<NodeId> {
+    let Some(stored) = raft.configuration_at(raft.durable_index()) else { return BTreeSet::new() };
+    if !is_only_voter(stored, raft.status().id) || crate::mutant!("joins-before-stored") {
+        return BTreeSet::new();
+    }
+    raft.configuration().members().difference(&stored.members()).copied().collect()
 }
 
 /// The nodes that may be told that they were removed, and then stop: those that a committed configuration removed.

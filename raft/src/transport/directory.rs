@@ -22,6 +22,8 @@ struct Entries {
     incarnations: BTreeMap<NodeId, u64>,
     addresses: BTreeMap<String, NodeId>,
     removed: BTreeSet<NodeId>,
+    /// The members that may not join yet.
+    held_off: BTreeSet<NodeId>,
     /// The queue to each peer, member or unknown.
     outboxes: BTreeMap<NodeId, Arc<Outbox>>,
     /// Invariant: none of them is a member.
@@ -88,8 +90,10 @@ impl Directory {
     /// The members that are accepted, for the handshake with `peer`.
     pub(super) fn accepted_nodes(&self, peer: NodeId) -> AcceptedNodes {
         let entries = self.lock();
+        let mut incarnations = entries.incarnations.clone();
+        incarnations.retain(|id, _| !entries.held_off.contains(id));
         AcceptedNodes::Formed(Members {
-            incarnations: entries.incarnations.clone(),
+            incarnations,
             addresses: entries.addresses.clone(),
             removed: entries.removed.clone(),
             has_leader: entries.has_leader,
@@ -99,6 +103,10 @@ impl Directory {
             route: String::new(),
             accepts_unknown: entries.unknown.len() < UNKNOWN_PEERS_MAX || entries.unknown.contains_key(&peer),
         })
+    }
+
+    pub(super) fn hold_off(&self, newcomers: BTreeSet<NodeId>) {
+        self.lock().held_off = newcomers;
     }
 
     pub(super) fn set_leadership(&self, has_leader: bool, last: LogId) {

@@ -434,6 +434,11 @@ impl Transport {
         self.shared.directory.set_leadership(has_leader, last);
     }
 
+    /// Lets none of these members join, until the next call.
+    pub(crate) fn hold_off(&self, newcomers: BTreeSet<NodeId>) {
+        self.shared.directory.hold_off(newcomers);
+    }
+
     /// Tells the transfers of snapshots that this node adds entries to its log, so that they yield.
     pub(crate) fn note_append(&self) {
         self.shared.appends.fetch_add(1, Ordering::Relaxed);

@@ -16,6 +16,7 @@ use raft::clock::{BoxFuture, Clock, Monotonic, RealClock};
 use raft::core::{
     Config, Configuration, Entry, Member, NodeId, Payload, Reason, RequestError, RoleName, SnapshotMeta,
 };
+use raft::disk::{RealDisk, SharedDisk};
 use raft::node::{Environment, NodeOptions, NodeStatus, RaftHandle, StartError, StopReason};
 use raft::state_machine::{
     Applied, CheckpointJob, SnapshotJob, StateHashes, StateMachine, StateMachineError,
@@ -275,6 +276,8 @@ pub(crate) struct Cluster {
     pub(crate) tick: Duration,
     /// The clock of all nodes.
     pub(crate) clock: JumpingClock,
+    /// The disk of the nodes that start from now on.
+    pub(crate) disk: SharedDisk,
     starts: u64,
 }
 
@@ -292,6 +295,7 @@ impl Cluster {
             election_timeout_ticks: 10,
             tick: Duration::from_millis(10),
             clock: JumpingClock::default(),
+            disk: Arc::new(RealDisk),
             starts: 0,
         }
     }
@@ -340,7 +344,11 @@ impl Cluster {
     pub(crate) fn begin(&mut self, id: NodeId, change: impl FnOnce(&mut NodeOptions)) -> Started {
         let mut options = self.options(id);
         change(&mut options);
-        let environment = Environment { clock: Arc::new(self.clock.clone()), ..Environment::real() };
+        let environment = Environment {
+            clock: Arc::new(self.clock.clone()),
+            disk: Arc::clone(&self.disk),
+            ..Environment::real()
+        };
         let (started, thread) = spawn(options, environment, Arc::clone(&self.stores[&id]));
         self.threads.insert(id, thread);
         started

@@ -1,8 +1,14 @@
 //! Membership changes with whole nodes.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
+use raft::clock::{self, RealClock};
 use raft::core::{Change, Lease, Member, NodeId, Reason, RequestError};
+use raft::disk::RealDisk;
 use raft::node::StopReason;
+use testkit::faulty_disk::FaultyDisk;
 
 use crate::cluster::harness::{Cluster, Handle, NEVER, ROUNDS, pause, within};
 
@@ -80,6 +86,33 @@ async fn a_joining_node_catches_up_and_becomes_a_voter() {
     cluster.stop(new).await;
     cluster.start(&[new.0]).await;
     assert_eq!(cluster.propose("again").await, 102, "{leader} and two others");
+}
+
+#[tokio::test]
+async fn nobody_joins_the_only_voter_before_it_has_stored_the_addition() {
+    let mut cluster = Cluster::new(1);
+    let disk = FaultyDisk::default();
+    cluster.disk = Arc::new(disk.clone());
+    cluster.start(&[1]).await;
+    cluster.propose("a").await;
+    cluster.disk = Arc::new(RealDisk);
+    let id = cluster.another();
+    let mut started = cluster.begin(id, |options| options.join = true);
+    let address = cluster.members[&id].address.clone();
+    let leader = cluster.node(NodeId(1)).clone();
+
+    disk.stall(true);
+    tokio::spawn(async move {
+        // The node may not listen yet.
+        while leader.add_member(id, address.clone(), Bytes::new(), false).await.is_err() {
+            pause().await;
+        }
+    });
+    cluster.configuration(NodeId(1), |now| now.learners.contains(&id)).await;
+    let early = clock::timeout(&RealClock, Duration::from_millis(1_500), &mut started).await;
+    disk.stall(false);
+    assert!(early.is_err(), "it has joined");
+    within("the start of the new node", started).await.unwrap().unwrap();
 }
 
 #[tokio::test]
