@@ -147,18 +147,19 @@ fn stage(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), B
         // An ancestor that this process may not open was not created by it, and needs no sync.
         let _ = disk.sync_dir(ancestor);
     }
-    let locked = lock(disk, data_dir)?;
+    let lock = lock(disk, data_dir)?;
+    let staged = SnapshotDir::open(disk.clone(), &restore_dir(data_dir), NO_CLUSTER)?;
     // The restored member may have another id.
     for name in [COPY_FILE, IDENTITY_FILE] {
         remove::file(&**disk, &data_dir.join(name), Replacement::NoData).map_err(in_dir)?;
     }
     disk.sync_dir(data_dir).map_err(in_dir)?;
-    Ok(locked)
+    Ok((lock, staged))
 }
 
 /// Locks a data directory that holds no data. A node that started there now would remove the unfinished state, and begin
-/// with an empty one.
-fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), BackupError> {
+/// with an empty one. Creates no folder for that state, because a start would take it for an interrupted restore.
+fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<DirLock, BackupError> {
     let (dir, path) = (restore_dir(data_dir), || data_dir.to_owned());
     let in_dir = |source| BackupError::Directory { path: path(), source };
     let check = || {
@@ -189,8 +190,11 @@ fn lock(disk: &SharedDisk, data_dir: &Path) -> Result<(DirLock, SnapshotDir), Ba
     })?;
     // A node may have started and stopped since.
     check()?;
-    let staged = SnapshotDir::open(disk.clone(), &dir, NO_CLUSTER)?;
-    if staged.newest().is_some() { Err(BackupError::NotEmpty { path: path() }) } else { Ok((lock, staged)) }
+    if raft::snapshot::files(disk, &dir)?.is_empty() {
+        Ok(lock)
+    } else {
+        Err(BackupError::NotEmpty { path: path() })
+    }
 }
 
 #[cfg(test)]
@@ -256,6 +260,14 @@ mod tests {
             assert_eq!(matches!(restored, Err(BackupError::NotEmpty { .. })), is_member, "{restored:?}");
             assert_eq!(dir.path().join(IDENTITY_FILE).exists(), is_member);
         }
+    }
+
+    #[test]
+    fn a_check_leaves_no_trace_of_a_restore_on_a_new_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(datadir::LOST_AND_FOUND)).unwrap();
+        check_data_dir(&(Arc::new(RealDisk) as SharedDisk), dir.path()).unwrap();
+        assert!(!restore_dir(dir.path()).exists());
     }
 
     #[test]
