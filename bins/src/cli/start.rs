@@ -45,11 +45,11 @@ impl StartArgs {
     /// Takes the settings that these lack from `file`.
     pub(crate) fn or(self, file: Self) -> Self {
         Self {
-            restore: self.restore.flatten().map(Some).or(file.restore),
-            recover: self.recover.flatten().map(Some).or(file.recover),
+            restore: unless_empty(self.restore).or(file.restore),
+            recover: unless_empty(self.recover).or(file.recover),
             guard_backups: self.guard_backups.or(file.guard_backups),
             abandon: Some([self.abandon, file.abandon].into_iter().flatten().flatten().collect()),
-            cluster_id: self.cluster_id.flatten().map(Some).or(file.cluster_id),
+            cluster_id: unless_empty(self.cluster_id).or(file.cluster_id),
             root_password_file: self.root_password_file.or(file.root_password_file),
         }
     }
@@ -73,6 +73,11 @@ impl StartArgs {
     pub(crate) fn abandoned(&self) -> &[u128] {
         self.abandon.as_deref().unwrap_or_default()
     }
+}
+
+/// A flag or variable with an empty value counts as not given.
+fn unless_empty<T>(given: Option<Option<T>>) -> Option<Option<T>> {
+    given.filter(Option::is_some)
 }
 
 fn request<T>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Request<T>, String> {

@@ -161,6 +161,7 @@ impl Backups {
         let help = "The number of scheduled backups that have failed.";
         let count_failure = Box::new(metrics.add_counter("raftkv_backup_failures_total", help));
         // Writes are refused at the low limit. As much again stays free, so that they do not reach it right after a backup.
+        // The spare bytes already exclude the critical limit.
         let write_room_bytes =
             config.disk.free_low_bytes.saturating_mul(2).saturating_sub(config.disk.free_critical_bytes);
         Ok(Some(Self {

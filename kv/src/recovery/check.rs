@@ -39,7 +39,7 @@ pub struct Finding {
 /// damaged files, which may end the process. `on_panic` gets the findings before that.
 ///
 /// # Errors
-/// The directory is no member's, is in use, or has a format of another release, or the copy cannot be written.
+/// The directory is no member's, is in use, is being quarantined, or has a format of another release, or the copy cannot be written.
 pub fn check(
     dir: &DataDir,
     progress: Progress<'_>,

@@ -445,7 +445,7 @@ impl<S: StateMachine> EventLoop<S> {
             observer.received(&message);
         }
         if let Some(entry) = self.raft.contradiction(&message) {
-            return self.hold(&format!(
+            return self.halt_for_divergence(&format!(
                 "member {} leads with another entry {} than the one that is committed here",
                 from.0, entry.index
             ));

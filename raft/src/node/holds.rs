@@ -18,17 +18,22 @@ impl<S: StateMachine> EventLoop<S> {
             self.storage.store_history(history.clone(), *incarnation);
         }
         let strangers = history.strangers();
-        if strangers.keys().any(|stranger| self.halt_if_outgrown(*stranger)) {
-            return;
+        for stranger in strangers.keys() {
+            if self.halt_if_outgrown(*stranger) {
+                return;
+            }
         }
         let configuration = self.raft.configuration();
-        // The only voter's learners have only what it has committed, unless its disk is from before they got their votes.
+        // A learner cannot disagree with the only voter, unless that voter's disk is an old one.
         let is_alone = is_only_voter(configuration, self.options.core.id) && !self.raft.is_damaged();
         let counts = |id: NodeId| configuration.is_voter(id) || (is_alone && configuration.contains(id));
         let Some((stranger, at)) = strangers.iter().find(|(id, _)| counts(**id)) else { return };
         let others = configuration.members().into_iter().filter(|id| !strangers.contains_key(id)).collect();
         if is_alone || !configuration.is_quorum(&others) {
-            self.hold(&format!("member {} has committed another entry {at} than this one", stranger.0));
+            self.halt_for_divergence(&format!(
+                "member {} has committed another entry {at} than this one",
+                stranger.0
+            ));
         }
     }
 
@@ -54,7 +59,7 @@ impl<S: StateMachine> EventLoop<S> {
     }
 
     /// Stops this node for good. Otherwise a snapshot would soon replace what only it has.
-    pub(super) fn hold(&mut self, finding: &str) {
+    pub(super) fn halt_for_divergence(&mut self, finding: &str) {
         self.halt(format!(
             "{finding}. That happens if the disk of another member is put back to an earlier state"
         ));

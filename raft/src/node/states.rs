@@ -63,7 +63,7 @@ impl<S: StateMachine> EventLoop<S> {
         if self.conflicts.inherited.may_be_another_history(at, self.raft.hard_state().term)
             && !crate::mutant!("conflict-condemned")
         {
-            self.hold(&format!(
+            self.halt_for_divergence(&format!(
                 "its state differs from that of a quorum at entry {at}, which it had before it started"
             ));
         } else if let Some(reason) = self.divergence.condemn(at) {

@@ -109,8 +109,9 @@ pub enum RecoveryError {
     Panicked,
     /// A removed member was interrupted while it quarantined its files. Its next start would quarantine the recovered ones.
     #[error(
-        "{} has a folder {}, into which a removed member has begun to move its files. If that has no file `identity`, move them back, \
-         and remove it. If it has one, it is a whole data directory: move it elsewhere, and recover it there",
+        "{} has a folder {}, into which a removed member has begun to move its files. A start with self-healing finishes that, and \
+         joins as a new member. To check or recover the old member instead: if that folder has no file `identity`, move the files back, \
+         and remove it. If it has one, it is a whole data directory: move it elsewhere, and use it there",
         .path.display(), crate::datadir::QUARANTINE_BEGUN
     )]
     PartlyQuarantined {

@@ -105,7 +105,8 @@ fn expect_one_history<D: Recoverable>(survivors: &[Survivor<D>]) -> Result<(), R
     }
     let mut earlier: Vec<(&Survivor<D>, Outline)> = Vec::new();
     for survivor in survivors {
-        // A store that its log does not continue may be that of another cluster, which is only damage.
+        // A store that its log does not continue may be that of another cluster, which is only damage. The tail of
+        // an only voter is left to the two rules below.
         let committed = survivor.committed().filter(|entry| survivor.holds(*entry)).max();
         let outline = survivor.outline(committed.unwrap_or_default());
         let differs = |(other, its): &&(&Survivor<D>, Outline)| {

@@ -155,8 +155,15 @@ impl Supervisor {
             // term, so compare the checksums too.
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
                 match self.read(|dir| dir.fingerprints()).await {
-                    Ok(own) => peer.has_other_history = own.up_to(parent.kept).contradicts(&peer.outline),
-                    Err(_) => peer.contains_own = false,
+                    Ok(outline) => {
+                        peer.has_other_history = outline.up_to(parent.kept).contradicts(&peer.outline)
+                    }
+                    Err(error) => {
+                        tracing::warn!(
+                            "the checksums cannot be compared with those of the recovered cluster: {error}"
+                        );
+                        peer.contains_own = false;
+                    }
                 }
             }
         }

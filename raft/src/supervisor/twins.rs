@@ -98,39 +98,44 @@ impl Supervisor {
     /// - The only voter is its own leader, so it always searches. Two of them may both halt. It also halts if it finds its own directory
     ///   [outdated](outdated_only_voter).
     pub(super) async fn until_displaced<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Conflict {
-        let search = || async {
-            let (found, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
-            let configuration = Arc::clone(&raft.membership().borrow().configuration);
-            let outdated = if leads_alone(raft).await {
-                outdated_only_voter(&found, &configuration, cluster)
-            } else {
-                None
-            };
-            outdated.or_else(|| twin_in_the_cluster(&found.twins, cluster))
-        };
         let mut leadership = raft.leadership();
         loop {
             clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
-            let search_twice = async {
-                search().await?;
-                clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
-                search().await
+            let found = if is_only_voter(raft) && !mutant!("leading-copy-stays") {
+                let found = self.search_twice(raft).await;
+                // Others may have joined it during the searches. Its twin is then the one to halt.
+                if is_only_voter(raft) { found } else { None }
+            } else {
+                tokio::select! {
+                    biased;
+                    _ = leadership.wait_for(|now| now.leader.is_some()) => None,
+                    found = self.search_twice(raft) => found,
+                }
             };
-            let always_searches = is_only_voter(raft) && !mutant!("leading-copy-stays");
-            let found = tokio::select! {
-                biased;
-                _ = leadership.wait_for(|now| now.leader.is_some()), if !always_searches => None,
-                found = search_twice => found,
-            };
-            // Others may have joined it during the searches. Its twin is then the one to halt.
-            let has_grown = always_searches && !is_only_voter(raft);
             if let Some(conflict) = found
-                && !has_grown
                 && !mutant!("running-copy-stays")
             {
                 return conflict;
             }
         }
+    }
+
+    /// A conflict that two searches in a row have found.
+    async fn search_twice<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<Conflict> {
+        self.search_for_conflict(raft).await?;
+        clock::sleep(&*self.clock, SEARCH_INTERVAL).await;
+        self.search_for_conflict(raft).await
+    }
+
+    async fn search_for_conflict<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<Conflict> {
+        let (found, cluster) = self.search_while_running(raft, SEARCH_TIMEOUT).await?;
+        let configuration = Arc::clone(&raft.membership().borrow().configuration);
+        if leads_alone(raft).await
+            && let Some(conflict) = outdated_only_voter(&found, &configuration, cluster)
+        {
+            return Some(conflict);
+        }
+        twin_in_the_cluster(&found.twins, cluster)
     }
 
     /// The search of a member that listens, and its cluster. `None` if there is nobody to ask.

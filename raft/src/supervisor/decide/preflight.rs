@@ -115,8 +115,8 @@ impl LifeCycle {
         counts.then(|| Objection::Led { member: led.id, address: led.address.clone() })
     }
 
-    /// Two of five members are left, and the operator recovers the one that was down before the others were lost. The other one runs, and
-    /// has the writes since then. The verdict waits for the last round, because a majority is the better reason.
+    /// Do not recover from a stale survivor while one with a newer log runs: its later writes would be lost. That happens if two of five
+    /// members are left, and one of them was down before the others were lost. The verdict waits for the last round, because a majority is the better reason.
     fn better_survivor(&self) -> Option<Objection> {
         let (_, member, address) = self.best_survivor.clone()?;
         self.is_quiet().then_some(Objection::SurvivorAhead { member, address })
