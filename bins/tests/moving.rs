@@ -342,7 +342,7 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     expect(&node, "cut --skip-address-check", 0, "takes writes");
     let [data, backup] = ["data", "backup"].map(|name| PathBuf::from(old.path(name)));
     old.process = None;
-    testkit::files::copy_folder(&data, &backup);
+    assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
     old.start(&[]);
     expect(&node, "put k 2", 0, "");
     expect(&node, "cut back", 0, "");
@@ -353,8 +353,8 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     old.start(&[]);
     wait_for(&node, "status", "follows no source");
     node.start(&[&flags[0], &flags[1]]);
-    let put = || raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "2"], "");
-    run(eventually("the front passes its clients", || ready(put().status.success())));
+    let through_front = raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "25"], "");
+    assert!(through_front.status.success(), "{}", stderr(&through_front));
     expect(&old, "get k", 0, "3");
 }
 

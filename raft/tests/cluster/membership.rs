@@ -108,7 +108,8 @@ async fn nobody_joins_the_only_voter_before_it_has_stored_the_addition() {
             pause().await;
         }
     });
-    cluster.configuration(NodeId(1), |now| now.learners.contains(&id)).await;
+    let mut membership = cluster.node(NodeId(1)).membership();
+    drop(within("the entry", membership.wait_for(|now| now.configuration.contains(id))).await);
     let early = clock::timeout(&RealClock, Duration::from_millis(1_500), &mut started).await;
     disk.stall(false);
     assert!(early.is_err(), "it has joined");
