@@ -4,8 +4,9 @@
 //! leader asks the voters for their clocks before its first entry, and again whenever its own clock has been set:
 //!
 //! - If a quorum is near the leader's clock, it uses that clock.
-//! - Otherwise it uses the latest time that a quorum has reached, and asks again after a while. If a wrong clock is part of that quorum,
-//!   the time can be too early, but never too late. The calendar of the state then stands still until more members answer.
+//! - Otherwise it uses the latest time that a quorum has reached, and asks again after a while.
+//! - If voters are silent, a clock that is behind can be part of that quorum, and the calendar of the state would stand still. So the leader
+//!   lets that calendar go on with the cluster time, as far as the silent voters could confirm it.
 //!
 //! Between two such questions, the time advances with the monotonic clock.
 
@@ -128,21 +129,42 @@ async fn ask_voters(calls: &Calls, asked_at: Monotonic, own_ms: u64) -> Option<u
         if is_quorum_within(&configuration, &answers, near_own) {
             return Some(own_ms);
         }
-        let reached_ms = reached_by_quorum(&configuration, &answers);
         if questions.is_empty() {
-            return reached_ms;
+            break;
         }
-        if reached_ms.is_some() {
+        if reached_by_quorum(&configuration, &answers).is_some() {
             deadline = deadline.min(calls.clock.now() + STRAGGLER_WAIT);
         }
         let Ok((answer, _, others)) = timeout_at(&*calls.clock, deadline, select_all(questions)).await else {
-            return reached_ms;
+            break;
         };
         if let Some(answer) = answer {
             answers.push(answer);
         }
         questions = others;
     }
+    let continued_ms = continued_ms(calls).saturating_sub(elapsed_ms(calls, asked_at));
+    unconfirmed_ms(&configuration, answers, continued_ms)
+}
+
+/// The calendar of the state, plus the cluster time since its last entry. Cluster time never runs ahead.
+fn continued_ms(calls: &Calls) -> u64 {
+    let now_ms = calls.stamp_time();
+    let state = &calls.shared.live().state;
+    state.calendar_ms.saturating_add(now_ms.saturating_sub(state.time_ms))
+}
+
+/// The time to use if no quorum confirms the leader's clock; `None` if no quorum has answered.
+///
+/// Each silent member counts as a clock that shows `continued_ms`.
+fn unconfirmed_ms(configuration: &Configuration, mut answers: Vec<Answer>, continued_ms: u64) -> Option<u64> {
+    reached_by_quorum(configuration, &answers)?;
+    for member in configuration.members() {
+        if answers.iter().all(|(answered, _)| *answered != member) {
+            answers.push((member, continued_ms));
+        }
+    }
+    reached_by_quorum(configuration, &answers)
 }
 
 async fn ask_member(calls: &Calls, member: NodeId, asked_at: Monotonic) -> Option<Answer> {
@@ -175,4 +197,27 @@ fn is_quorum_within(
         }
     }
     configuration.is_quorum(&members)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Five members vote, of which the first ones answer.
+    fn agreed(clocks_ms: &[u64], continued_ms: u64) -> Option<u64> {
+        let mut answers = Vec::new();
+        for its_ms in clocks_ms {
+            answers.push((NodeId(answers.len() as u64 + 1), *its_ms));
+        }
+        unconfirmed_ms(&Configuration::of_voters([1, 2, 3, 4, 5].map(NodeId)), answers, continued_ms)
+    }
+
+    #[test]
+    fn the_calendar_goes_on_while_two_clocks_are_behind_and_a_right_one_is_silent() {
+        assert_eq!(agreed(&[10, 10, 50, 50], 49), Some(49));
+        assert_eq!(agreed(&[10, 10, 50], 49), Some(49));
+        assert_eq!(agreed(&[90, 90, 50, 50], 49), Some(50), "two clocks that are ahead do not move it");
+        assert_eq!(agreed(&[10, 50, 50, 50], 90), Some(50), "after a majority that was ahead, it waits");
+        assert_eq!(agreed(&[50, 50], 49), None);
+    }
 }
