@@ -183,7 +183,7 @@ impl Replica {
     fn halt(&self, sample: Index) -> StateMachineError {
         let marker = HaltMarker::for_good(format!(
             "this member's state at {sample} differs from that of a quorum. The type breaks a rule of `Machine`, or was changed \
-             without a new `Machine::VERSION`: replace this member by an empty one, and do not recover from its files"
+             without a new `Machine::VERSION`. Replace this member by an empty one, unless you know that its state is the right one"
         ));
         let context = "comparing the states".to_owned();
         if let Some((disk, dir)) = &self.dir
