@@ -7,6 +7,9 @@
 //! `rmp_serde` cannot be taught the extension, so these values are encoded from a [tree](super::digest::to_tree), and
 //! [`Reader`] decodes them from one.
 
+use std::any::type_name;
+use std::cell::RefCell;
+
 use rmpv::Value;
 use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer, MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
@@ -40,12 +43,26 @@ pub(super) fn refuse(value: &Value) -> Result<(), PathError> {
     }
 }
 
-/// Decodes a tree. A type that makes `Some(None)` of a nil by itself cannot read the extension, so it gets plain nils.
+/// The visitors of options, by the names of their types, that have failed to read the last `Some` around a nil.
+type PlainOptions = RefCell<Vec<&'static str>>;
+
+/// Decodes a tree.
+///
+/// A hand-written double option reads a single option, and puts `Some` around it. So it fails at the extension. The next attempt gives
+/// that kind of option a plain nil, while all others keep their `Some`.
 pub(super) fn read<T: DeserializeOwned>(mut tree: Value) -> Result<T, PathError> {
-    T::deserialize(Reader::new(&tree)).or_else(|error| {
-        restore_nils(&mut tree);
-        T::deserialize(Reader::new(&tree)).map_err(|_| error)
-    })
+    let plain = PlainOptions::default();
+    let error = loop {
+        let known = plain.borrow().len();
+        match T::deserialize(Reader::new(&tree, &plain)) {
+            Ok(value) => return Ok(value),
+            Err(error) if plain.borrow().len() == known => break error,
+            Err(_) => {}
+        }
+    };
+    // Where serde buffers a value, such as in a flattened struct, the reader does not see which option fails.
+    restore_nils(&mut tree);
+    T::deserialize(Reader::new(&tree, &plain)).map_err(|_| error)
 }
 
 fn restore_nils(value: &mut Value) {
@@ -69,6 +86,7 @@ struct Reader<'de> {
     /// How many of the `Some` around a nil were visited already.
     somes_read: u8,
     place: Place<'de>,
+    plain: &'de PlainOptions,
 }
 
 /// Where a value is in its parent.
@@ -80,8 +98,8 @@ enum Place<'de> {
 }
 
 impl<'de> Reader<'de> {
-    const fn new(value: &'de Value) -> Self {
-        Self { value, somes_read: 0, place: Place::Same }
+    const fn new(value: &'de Value, plain: &'de PlainOptions) -> Self {
+        Self { value, somes_read: 0, place: Place::Same, plain }
     }
 
     /// For a nil, how many `Some` are still around it.
@@ -113,19 +131,21 @@ impl<'de> Reader<'de> {
     }
 }
 
-fn elements(items: &[Value]) -> SeqDeserializer<impl Iterator<Item = Reader<'_>>, PathError> {
-    let element = |(at, item)| Reader { place: Place::Position(at), ..Reader::new(item) };
+fn elements<'de>(
+    items: &'de [Value],
+    plain: &'de PlainOptions,
+) -> SeqDeserializer<impl Iterator<Item = Reader<'de>>, PathError> {
+    let element = move |(at, item)| Reader { place: Place::Position(at), ..Reader::new(item, plain) };
     SeqDeserializer::new(items.iter().enumerate().map(element))
 }
 
-fn entries(
-    entries: &[(Value, Value)],
-) -> MapDeserializer<'_, impl Iterator<Item = (Reader<'_>, Reader<'_>)>, PathError> {
-    MapDeserializer::new(
-        entries
-            .iter()
-            .map(|(key, value)| (Reader::new(key), Reader { place: Place::Key(key), ..Reader::new(value) })),
-    )
+fn entries<'de>(
+    entries: &'de [(Value, Value)],
+    plain: &'de PlainOptions,
+) -> MapDeserializer<'de, impl Iterator<Item = (Reader<'de>, Reader<'de>)>, PathError> {
+    MapDeserializer::new(entries.iter().map(move |(key, value)| {
+        (Reader::new(key, plain), Reader { place: Place::Key(key), ..Reader::new(value, plain) })
+    }))
 }
 
 impl<'de> IntoDeserializer<'de, PathError> for Reader<'de> {
@@ -162,8 +182,8 @@ impl<'de> Deserializer<'de> for Reader<'de> {
                 None => visitor.visit_borrowed_bytes(text.as_bytes()),
             },
             Value::Binary(bytes) => visitor.visit_borrowed_bytes(bytes),
-            Value::Array(items) => elements(items).deserialize_any(visitor),
-            Value::Map(pairs) => entries(pairs).deserialize_any(visitor),
+            Value::Array(items) => elements(items, self.plain).deserialize_any(visitor),
+            Value::Map(pairs) => entries(pairs, self.plain).deserialize_any(visitor),
         };
         match result {
             Ok(value) => Ok(value),
@@ -172,10 +192,16 @@ impl<'de> Deserializer<'de> for Reader<'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, PathError> {
-        let result = match self.somes_left() {
-            Some(0) => visitor.visit_none(),
-            _ => visitor.visit_some(self.in_some()),
+        let is_last_some = self.somes_left() == Some(1);
+        let is_plain = is_last_some && self.plain.borrow().contains(&type_name::<V>());
+        let result = if is_plain || self.somes_left() == Some(0) {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self.in_some())
         };
+        if result.is_err() && is_last_some && !is_plain {
+            self.plain.borrow_mut().push(type_name::<V>());
+        }
         result.map_err(|error| self.locate(error))
     }
 
@@ -207,7 +233,7 @@ impl<'de> Deserializer<'de> for Reader<'de> {
         let result = match (self.value, self.value.as_str()) {
             (_, Some(variant)) => visitor.visit_enum(BorrowedStrDeserializer::new(variant)),
             (Value::Map(pairs), _) if pairs.len() == 1 => {
-                visitor.visit_enum(MapAccessDeserializer::new(entries(pairs)))
+                visitor.visit_enum(MapAccessDeserializer::new(entries(pairs, self.plain)))
             }
             _ => Err(PathError::new("expected a variant of an enum")),
         };
