@@ -10,6 +10,20 @@ pub const BEGINS_ALONE: &[u8] = b"\xffalone";
 
 const HAS_SEEN_CLUSTER: &[u8] = b"\xffseen";
 
+/// Follows [`BEGINS_ALONE`], before the last index of the backup that the member would restore.
+const BACKUP_INDEX: &[u8] = b" index ";
+
+/// The context of a member that would begin alone with a backup, which ends at this index.
+pub(super) fn with_backup_index(index: u64) -> Bytes {
+    Announcement::BeginsAlone.encode(&[BACKUP_INDEX, &index.to_be_bytes()].concat())
+}
+
+/// The index in such a context.
+pub(super) fn backup_index(context: &[u8]) -> Option<u64> {
+    let index = context.strip_prefix(BEGINS_ALONE)?.strip_prefix(BACKUP_INDEX)?;
+    Some(u64::from_be_bytes(index.try_into().ok()?))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Announcement {
     /// It is about to bootstrap a cluster of itself alone, from a backup or by a recovery.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::announcement::Announcement;
+use super::announcement::{self, Announcement};
 use super::decide::{self, Bootstrap, Kind, LocalState, Phase, Role, Step, View};
 use super::error::{HealingError, ListError, StartFailure};
 use super::waiting_log::{CALLED_BY_UNLISTED, WaitingLog};
@@ -288,6 +288,8 @@ impl Discovery<'_> {
         let identity = self.supervisor.identity().await?.unwrap_or(new);
         let context = if self.must_announce_cluster(view) {
             Announcement::HasSeenCluster.encode(&[])
+        } else if let Some(index) = view.backup_index {
+            announcement::with_backup_index(index)
         } else if self.begins_alone_unforced() {
             Announcement::BeginsAlone.encode(&[])
         } else {

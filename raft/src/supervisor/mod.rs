@@ -111,6 +111,9 @@ pub(crate) struct Supervisor {
     /// Set if the member forms a cluster from a list file, without self-healing.
     founders_list: Option<list_watch::ListWatch>,
     pub(crate) restore: Option<RestoreBackup>,
+    /// See [`Program::backup_index`].
+    read_backup_index: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
+    backup_index: OnceLock<u64>,
     pub(crate) voter_target: Arc<VoterTarget>,
 }
 
@@ -149,6 +152,8 @@ impl Supervisor {
             is_stopping: AtomicBool::new(false),
             founders_list: None,
             restore: None,
+            read_backup_index: None,
+            backup_index: OnceLock::new(),
             voter_target: Arc::default(),
         }
     }

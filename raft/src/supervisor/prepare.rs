@@ -60,8 +60,11 @@ pub(super) async fn prepare<P: Program>(
 
     if let Members::SelfHealing(SelfHealing { name, list, cluster, restore, .. }) = intent.members {
         let start = StartOptions { founding: bootstrap, cluster, ..StartOptions::new(name) };
-        let supervisor =
-            Supervisor { restore, ..Supervisor::new(start, list, P::NAMING, dir, options, environment) };
+        let supervisor = Supervisor {
+            restore,
+            read_backup_index: program.backup_index(),
+            ..Supervisor::new(start, list, P::NAMING, dir, options, environment)
+        };
         // This counts even if it has other files now, because it may be about to finish an interrupted move.
         if has_quarantine {
             supervisor.life_cycle().remember_quarantine();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::announcement::Announcement;
+use super::announcement::{self, Announcement};
 use super::containment::MemberDir;
 use super::decide::{
     Bootstrap, List, LocalState, MemberState, Phase, ProbedPeer, Step, View, is_foreign_at_start,
@@ -82,11 +82,26 @@ impl Supervisor {
                 }
             }
             let mut view = View::new(own, list, peers);
+            view.backup_index = self.own_backup_index(&view.own).await;
             view.rejections = round.rejections;
             view.silences = round.silences;
             view.is_list_foreign = phase == Phase::Starting && is_foreign_at_start(&view, &self.advertised);
             Ok(view)
         })
+    }
+
+    /// The last index of the backup that this member would restore. It is read once, so that the others see what this member compares.
+    async fn own_backup_index(&self, own: &LocalState) -> Option<u64> {
+        let read = self.read_backup_index.clone()?;
+        let is_in_no_cluster = matches!(own, LocalState::Empty | LocalState::Backup);
+        if !is_in_no_cluster || self.life_cycle().options.founding != Bootstrap::Restore {
+            return None;
+        }
+        if self.backup_index.get().is_none() {
+            let index = run_on(&*self.worker, move || read()).await.unwrap_or(0);
+            self.backup_index.get_or_init(|| index);
+        }
+        self.backup_index.get().copied()
     }
 
     /// Where the other members were before a recovery, if this is its first start.
@@ -136,6 +151,7 @@ impl Supervisor {
             Some(Announcement::HasSeenCluster) => peer.has_seen_cluster = true,
             None => {}
         }
+        peer.backup_index = announcement::backup_index(context);
         // A list without names has the addresses in their place.
         let name = (self.naming.read)(context);
         let address = &peer.address;

@@ -114,12 +114,22 @@ impl LifeCycle {
         self.options.quiet_rounds.saturating_mul(if self.list.len() == 1 { LONE_PATIENCE } else { 1 })
     }
 
-    /// Several members may be told to restore, and would become as many clusters. Only the one at the lowest address does. Each
-    /// answers probes as a claimant (`is_recovering`).
+    /// Several members may be told to restore, and would become as many clusters. Each answers probes as a claimant
+    /// (`is_recovering`). Only the one with the newest backup does, and of several, the one at the lowest address. A claimant that names no
+    /// index, such as one on release 0.3.0, goes by the address alone. Then all must do so.
     fn does_another_restore(&self, view: &View) -> bool {
         let own = view.list.get(&self.options.name);
-        view.sights.iter().any(|peer| peer.is_recovering && Some(&peer.address) < own)
-            && !mutant!("all-restore")
+        let claimants = || view.sights.iter().filter(|peer| peer.is_recovering);
+        let are_indexes_known =
+            view.backup_index.is_some() && claimants().all(|peer| peer.backup_index.is_some());
+        let comes_first = |peer: &ProbedPeer| {
+            if are_indexes_known && peer.backup_index != view.backup_index {
+                peer.backup_index > view.backup_index
+            } else {
+                Some(&peer.address) < own
+            }
+        };
+        claimants().any(comes_first) && !mutant!("all-restore")
     }
 
     /// A restore takes long. Meanwhile the old volumes may have returned, with writes that the backup lacks. So may a node that

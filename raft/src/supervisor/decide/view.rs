@@ -93,6 +93,8 @@ pub struct View {
     pub(crate) is_list_foreign: bool,
     /// Before a recovery: the address of another process that answers as this member.
     pub(crate) twin: Option<String>,
+    /// The last index of the backup that it would restore, if its program tells that.
+    pub(crate) backup_index: Option<u64>,
     pub(crate) rejections: Rejections,
     /// Why nothing has answered at each other address. Only messages use it.
     pub(crate) silences: BTreeMap<String, String>,
@@ -109,6 +111,7 @@ impl View {
             is_called: false,
             is_list_foreign: false,
             twin: None,
+            backup_index: None,
             rejections: Rejections::new(),
             silences: BTreeMap::new(),
         }
@@ -256,6 +259,8 @@ pub struct ProbedPeer {
     pub(crate) has_begun_with_own_backup: bool,
     /// Whether it is in no cluster, and does not deny that it has a restored backup. Only a member that is set to restore asks.
     pub(crate) may_have_backup: bool,
+    /// The last index of the backup that it would restore, if it announces that.
+    pub(crate) backup_index: Option<u64>,
     /// Whether it is about to recover its cluster, or to begin one alone from a backup.
     pub is_recovering: bool,
     /// The last entry that a recovery from it would keep. A claimant says that once it knows it, and a running member while it has no leader.
@@ -284,6 +289,7 @@ impl ProbedPeer {
             is_recovering: false,
             has_begun_with_own_backup: false,
             may_have_backup: false,
+            backup_index: None,
             last: None,
         }
     }
