@@ -97,7 +97,7 @@ impl ThreadWorker {
 }
 
 /// Several times what an unoptimised build needs for the deepest value that can be decoded. Only the part that is used takes memory.
-const LARGE_STACK_BYTES: usize = 32 << 20;
+const LARGE_STACK_BYTES: usize = 128 << 20;
 
 impl Blocking for RealBlocking {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {

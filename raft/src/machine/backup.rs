@@ -1,15 +1,16 @@
 //! Backups: a snapshot file outside the data directory, from which a new cluster can form.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 
 use super::state::State;
 use super::versions::Versions;
-use crate::core::{Configuration, LogId, NodeId, SnapshotMeta};
+use crate::core::{Configuration, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
-use crate::disk::{LOCK_FILE, OpenMode, SharedDisk};
+use crate::disk::{Disk, LOCK_FILE, OpenMode, SharedDisk};
 use crate::identity;
+use crate::node::Environment;
 use crate::snapshot::backup::is_operators_file;
 use crate::snapshot::{ChunkReader, NO_CLUSTER, Origin, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
@@ -17,25 +18,76 @@ use crate::state_machine::Applied;
 /// In the order of their removal.
 const IDENTITY_FILES: [&str; 2] = [identity::COPY_FILE, identity::IDENTITY_FILE];
 
+/// No backup takes this long.
+const PARTIAL_SECONDS_MAX: u64 = 24 * 3_600;
+/// How much of a state is enough for [`State::index_offset_in`].
+const STATE_HEAD_BYTES: u64 = 128;
+
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Copies a snapshot to `path`, and verifies it on the way. An older file there stays until the new one is durable.
+/// Tells the temporary file of a backup, `PATH.OWNER-SECONDS-PROCESS.partial`, from all others.
+///
+/// If two backups to one path shared that file, one would rename the other's unfinished copy.
+#[derive(Clone, Copy)]
+pub(super) struct Partial {
+    /// Stands for a member and its cluster.
+    pub(super) owner: u64,
+    /// When the backup has begun, since 1970.
+    pub(super) began_seconds: u64,
+    pub(super) process: u64,
+}
+
+impl Partial {
+    fn path(self, backup: &Path) -> PathBuf {
+        backup.with_added_extension(format!(
+            "{:x}-{}-{:x}.partial",
+            self.owner, self.began_seconds, self.process
+        ))
+    }
+
+    fn parse(name: &str, backup_name: &str) -> Option<Self> {
+        let fields = name.strip_prefix(backup_name)?.strip_prefix('.')?.strip_suffix(".partial")?;
+        let (owner, rest) = fields.split_once('-')?;
+        let (began_seconds, process) = rest.split_once('-')?;
+        Some(Self {
+            owner: u64::from_str_radix(owner, 16).ok()?,
+            began_seconds: began_seconds.parse().ok()?,
+            process: u64::from_str_radix(process, 16).ok()?,
+        })
+    }
+
+    /// Removes what killed processes have left: the earlier files of this member, and old ones of any other. If such a backup does still
+    /// run, it fails, and replaces nothing.
+    fn remove_leftovers(self, disk: &dyn Disk, backup: &Path) -> io::Result<()> {
+        let backup_name = backup.file_name().unwrap_or_default().to_string_lossy();
+        for name in disk.list(&Path::new(".").join(backup).with_file_name(""))? {
+            let Some(other) = Self::parse(&name, &backup_name) else { continue };
+            let is_old = self.began_seconds.saturating_sub(other.began_seconds) > PARTIAL_SECONDS_MAX;
+            if other.owner == self.owner || is_old {
+                remove::file(disk, &backup.with_file_name(name), Replacement::Source)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Copies a snapshot to `path`, and verifies it on the way. An older file there stays until the new one is durable. The backups of one
+/// member must take turns.
 pub(super) fn save(
     disk: &SharedDisk,
-    member: NodeId,
+    partial: Partial,
     mut frames: ChunkReader,
     path: &Path,
 ) -> io::Result<()> {
-    // If two backups to one path shared their temporary file, one would rename the other's unfinished copy. So each member has its
-    // own, and its backups take turns.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    let partial = path.with_added_extension(format!("{}.partial", member.0));
+    if let Err(error) = partial.remove_leftovers(disk.as_ref(), path) {
+        tracing::warn!("cannot remove the unfinished backups beside {}: {error}", path.display());
+    }
+    let partial = partial.path(path);
+    let file = disk.open(&partial, OpenMode::CreateNew).map_err(at(path))?;
     let mut copy = || {
-        remove::file(disk.as_ref(), &partial, Replacement::Source)?;
-        let (file, mut offset) = (disk.open(&partial, OpenMode::CreateNew)?, 0);
+        let mut offset = 0;
         while let Some(frame) = frames.next_chunk()? {
             file.write_at(&frame, offset)?;
             offset += frame.len() as u64;
@@ -46,6 +98,24 @@ pub(super) fn save(
     };
     // The first error says more.
     copy().inspect_err(|_| _ = remove::file(disk.as_ref(), &partial, Replacement::Source)).map_err(at(path))
+}
+
+/// The [index](super::Context::index) of the last entry in a backup. Indexes jump in a recovery, so it orders the backups of a cluster
+/// and of those that have followed it.
+pub(super) fn last_index(disk: &SharedDisk, backup: &Path) -> io::Result<u64> {
+    let (label, reader) = open_backup(disk, backup)?;
+    let mut head = Vec::new();
+    reader.take(STATE_HEAD_BYTES).read_to_end(&mut head)?;
+    Ok(label.meta.last.index.0.saturating_add(State::index_offset_in(&head).unwrap_or(0)))
+}
+
+/// Runs [`restore`] on the real disk, and waits for it. The caller's stack may be too small to decode the state.
+pub(super) fn restore_on_large_stack(versions: Versions, backup: PathBuf, dir: PathBuf) -> io::Result<LogId> {
+    let Environment { disk, blocking, .. } = Environment::real();
+    let (sender, result) = mpsc::channel();
+    let job = move || _ = sender.send(restore(&disk, &versions, &backup, &dir, None));
+    blocking.worker_with_large_stack("restore").submit(Box::new(job));
+    result.recv().unwrap_or_else(|_| Err(io::Error::other("the type has panicked while its state was read")))
 }
 
 /// Prepares an empty data directory, so that its node starts with the state in a backup. With the time, the indexes jump as in a recovery.

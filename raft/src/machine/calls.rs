@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::encoding::{encode, needs_format_4};
+use super::encoding::{check_depth, encode, needs_format_4};
 use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
 use crate::blocking::{SharedBlocking, Worker};
@@ -31,6 +31,8 @@ use format::LastObstacle;
 
 /// How many calls may be open between the oldest and the newest. Limits the answers that the replicated state keeps.
 const OPEN_MAX: u64 = 4096;
+/// The most that a frame needs beside the response that it carries.
+const ANSWER_OVERHEAD_BYTES: usize = 32;
 /// The wait before a call is sent again, unless the leader changes earlier.
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
@@ -43,12 +45,14 @@ pub(super) struct Calls {
     pub(super) timeout: Duration,
     pub(super) voter_target: Arc<VoterTarget>,
     format_obstacle: LastObstacle,
+    /// Held while the format is being raised, and while a member is being added before that.
+    format_turn: tokio::sync::Mutex<()>,
     calendar: Calendar,
     blocking: SharedBlocking,
     digest_worker: OnceLock<Arc<dyn Worker>>,
     time: ClusterTime,
     /// Distinguishes this process from earlier ones of the same member.
-    process: u64,
+    pub(super) process: u64,
     leadership: watch::Receiver<Leadership>,
     /// Notified when the leadership has changed, and when the node has stopped.
     news: Notify,
@@ -111,6 +115,7 @@ impl Calls {
             timeout,
             voter_target,
             format_obstacle: LastObstacle::default(),
+            format_turn: tokio::sync::Mutex::default(),
             calendar: Calendar::default(),
             blocking,
             digest_worker: OnceLock::new(),
@@ -318,6 +323,7 @@ impl Calls {
 
     async fn add_member(&self, id: NodeId, address: &str) -> Result<Configuration, RequestError> {
         self.refuse_if_joining(id, address).await?;
+        let _turn = format::delay_raise(self).await?;
         format::check_new_member(self, id, address).await?;
         self.raft.add_member(id, address.to_owned(), Bytes::new(), true).await
     }
@@ -347,6 +353,7 @@ impl Calls {
         let refused = |why| {
             Reason::Encoding(format!("the leader, member {}, refuses the command: {why}", self.raft.id().0))
         };
+        check_depth(command).map_err(|error| refused(error.to_string()))?;
         match self.shared.versions.get(version) {
             Ok(known) => known.read_command(command).map(drop).map_err(|misfit| {
                 refused(format!("{misfit}; the type was changed without a new `Machine::VERSION`"))
@@ -364,7 +371,17 @@ impl Calls {
     async fn answer(&self, request: &[u8]) -> Result<Reply, RequestError> {
         let request = postcard::from_bytes(request).map_err(|error| other_version("request", &error))?;
         self.check(&request)?;
-        self.perform(request).await
+        let limit_bytes =
+            (self.raft.context.options.frame_bytes_max as usize).saturating_sub(ANSWER_OVERHEAD_BYTES);
+        match self.perform(request).await? {
+            // The transport would drop it, and the caller would wait in vain.
+            Reply::Done(response) if response.len() > limit_bytes => Ok(Reply::BadResponse(format!(
+                "the command was applied, but its response has {} bytes, and the leader can send only {limit_bytes} to another \
+                 member; get large values with `Node::read`, or raise `Options::raft.peer.frame_bytes_max` on all members",
+                response.len()
+            ))),
+            reply => Ok(reply),
+        }
     }
 
     fn digest_worker(&self) -> &dyn Worker {

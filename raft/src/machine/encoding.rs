@@ -11,8 +11,10 @@
 //! | [`encode_plain`] | no | no | responses before format 4 |
 //! | [`encode`], [`encode_extended`] | yes | no | observers, and the functions below |
 //! | [`encode_compatibly`] | yes, but plainly if the type reads that | only then | commands and responses that are passed on |
-//! | [`encode_intact`] | the same | yes | a caller's command, snapshots and backups |
+//! | [`encode_intact`] | the same | yes | snapshots and backups |
+//! | [`encode_message`] | the same | yes | a caller's command, which must not be [nested deeply](depth) |
 
+mod depth;
 mod digest;
 mod nested_options;
 mod path;
@@ -26,7 +28,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::core::Reason;
-use digest::{Digests, Summary, place_of_change, to_tree};
+use depth::MESSAGE_DEPTH_MAX;
+pub(super) use depth::check_depth;
+pub(super) use digest::Digests;
+use digest::{Summary, place_of_change, to_tree};
 use nested_options::PREFIX;
 use path::key_name;
 
@@ -64,6 +69,9 @@ pub enum ValueError {
     /// Its `Serialize` or `Deserialize` has panicked with this message.
     #[error("its code panicked: {0}")]
     Panicked(String),
+    /// It is a command or response, and decoding it could overflow the stack.
+    #[error("it is nested more than {MESSAGE_DEPTH_MAX} levels deep; keep a long chain in a `Vec`")]
+    TooDeep,
 }
 
 impl ValueError {
@@ -116,7 +124,11 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
 
 /// Encodes a value, with the extension if it has nested options.
 pub(super) fn encode_extended<T: Serialize>(value: &T) -> Result<Encoded, ValueError> {
-    let Summary { digests, has_nested_options } = summarize(value)?;
+    encode_summarized(value, &summarize(value)?)
+}
+
+fn encode_summarized<T: Serialize>(value: &T, summary: &Summary) -> Result<Encoded, ValueError> {
+    let Summary { digests, has_nested_options } = *summary;
     if !has_nested_options || crate::mutant!("machine-nested-option-lost") {
         return Ok(Encoded { bytes: encode_plain(value)?, digests });
     }
@@ -137,7 +149,13 @@ pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, ValueErro
 /// Encodes a value plainly if its type reads that as the same one. Many types keep `Some(None)` by a function of their own, which
 /// worked in 0.3.0 and so must not wait for format 4.
 pub(super) fn encode_compatibly<T: Serialize + DeserializeOwned>(value: &T) -> Result<Encoded, ValueError> {
-    let mut encoded = encode_extended(value)?;
+    plain_if_intact(value, encode_extended(value)?)
+}
+
+fn plain_if_intact<T: Serialize + DeserializeOwned>(
+    value: &T,
+    mut encoded: Encoded,
+) -> Result<Encoded, ValueError> {
     if has_nested_options(&encoded.bytes) {
         let plain = Encoded { bytes: encode_plain(value)?, digests: encoded.digests };
         if let Ok(bytes) = plain.intact(value) {
@@ -155,8 +173,26 @@ pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u
     encode_compatibly(value)?.intact(value)
 }
 
+/// Like [`encode_intact`], for a command or response. Needs little stack, however deep the value is.
+pub(super) fn encode_message<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, ValueError> {
+    encode_shallow(value)?.intact(value)
+}
+
+/// Like [`encode_compatibly`], but refuses a value that is too deep for a command or response, before it is decoded.
+pub(super) fn encode_shallow<T: Serialize + DeserializeOwned>(value: &T) -> Result<Encoded, ValueError> {
+    let summary = match digest::summarize(value, MESSAGE_DEPTH_MAX) {
+        Ok(summary) => summary,
+        Err(error) if error.is_too_deep() => return Err(ValueError::TooDeep),
+        Err(error) => return Err(ValueError::unencodable(type_name::<T>(), &error)),
+    };
+    let encoded = encode_summarized(value, &summary)?;
+    // A variant with several fields is one level in the walk, but two in the encoding.
+    check_depth(&encoded.bytes)?;
+    plain_if_intact(value, encoded)
+}
+
 fn summarize<T: Serialize>(value: &T) -> Result<Summary, ValueError> {
-    match digest::summarize(value) {
+    match digest::summarize(value, digest::DEPTH_MAX) {
         Ok(summary) => Ok(summary),
         Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
     }
@@ -193,19 +229,19 @@ impl StateDigest {
     }
 }
 
-/// A number that is the same on all members for equal encoded values, whatever the order in their maps and sets.
-pub(super) fn digest_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<u64, ValueError> {
-    Ok(summarize(&read::<T>(bytes)?)?.digests.comparison)
+/// The digests of an encoded value.
+pub(super) fn digest_encoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Digests, ValueError> {
+    Ok(summarize(&read::<T>(bytes)?)?.digests)
 }
 
-/// Whether members count two encodings of a `T` as the same value.
+/// Whether two encodings of a `T` are the same value, whatever the order in its maps and sets.
 #[must_use]
 pub fn is_same_value<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) -> bool {
     if one == other {
         return true;
     }
     match (digest_encoded::<T>(one), digest_encoded::<T>(other)) {
-        (Ok(one), Ok(other)) => one == other,
+        (Ok(one), Ok(other)) => one.comparison == other.comparison,
         _ => false,
     }
 }
@@ -577,6 +613,9 @@ mod tests {
         let clear = Patch { name: Some(None) };
         assert_eq!(encode_intact(&clear), encode_plain(&clear));
         assert_eq!(decode(&encode(&clear).unwrap()), Ok(clear));
+
+        let beside_derived = (Some(None::<String>), Patch { name: Some(None) });
+        assert_eq!(decode(&encode_intact(&beside_derived).unwrap()), Ok(beside_derived));
     }
 
     #[test]

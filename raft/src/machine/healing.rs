@@ -117,7 +117,7 @@ impl Healing {
     }
 
     /// If all listed members answer and are empty, this one restores a [backup](super::Node::backup), and the others join it. They must be
-    /// [`joining`](Self::joining) or have this option too. It does nothing while any member has data, so it can stay on.
+    /// [`joining`](Self::joining) or have this option too. Of several, the one with the newest backup restores. It does nothing while any member has data, so it can stay on.
     /// [Indexes](super::Context::index) jump as after a recovery. Calls wait until a second listed member votes.
     #[must_use]
     pub fn restoring(self, backup: impl Into<PathBuf>) -> Self {

@@ -24,8 +24,10 @@ pub enum KeyError {
     /// The key is empty or too long. Nothing was applied.
     #[error("an idempotency key must have 1 to {KEY_BYTES_MAX} bytes")]
     Invalid,
-    /// The key belongs to another command. This one was not applied.
-    #[error("the idempotency key was used for another command; choose a new key for each request")]
+    /// The key belongs to another command, which has had its turn. This one was not applied.
+    #[error(
+        "the idempotency key belongs to an earlier, different command, whose effect stays; send this one under a new key only if it is a new request"
+    )]
     Reused,
     /// The keys fill [their memory](super::Machine::KEYS_BYTES_MAX). Repeat the call later.
     #[error("too many idempotency keys are kept; try again when some have expired")]
@@ -38,6 +40,16 @@ pub enum KeyError {
     /// *Not done* is only about this call: an earlier one with the key may have been applied.
     #[error(transparent)]
     Request(#[from] RequestError),
+    /// A command with this key has had its turn under another [version](super::Machine::VERSION) of the type, and this one does not
+    /// translate to it. It may still be the same request, for example if a variant was renamed. Nothing was applied again.
+    #[error(
+        "a command with this idempotency key has had its turn at version {version} of the type, and may be the same request; \
+         find out its effect before you send this one under a new key"
+    )]
+    OtherVersion {
+        /// The version of the first command.
+        version: u32,
+    },
 }
 
 /// How long keys are kept, and how many.

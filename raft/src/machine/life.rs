@@ -164,6 +164,8 @@ struct Service {
     shared: Arc<Shared>,
     dir: MachineDir,
     heals: bool,
+    /// The file of [`Healing::restoring`].
+    backup: Option<PathBuf>,
     /// Set when the first member runs.
     life: OnceLock<Arc<Life>>,
     has_started: Notify,
@@ -177,6 +179,10 @@ impl Service {
         let id = options.raft.core.id;
         let disk = Arc::clone(&parts.environment.disk);
         let dir = MachineDir::new(disk, options.raft.data_dir.clone(), Arc::clone(&parts.versions));
+        let backup = match &known {
+            Known::ById(_) => None,
+            Known::ByName(healing) => healing.backup.clone(),
+        };
         let members = match known {
             Known::ById(_) => Members::ById,
             Known::ByName(Healing { mistake: Some(mistake), .. }) => return Err(mistake.into()),
@@ -195,6 +201,7 @@ impl Service {
             parts,
             dir,
             heals: matches!(members, Members::SelfHealing(_)),
+            backup,
             life: OnceLock::new(),
             has_started: Notify::new(),
             stop: Arc::default(),
@@ -266,6 +273,18 @@ impl Program for Service {
 
     fn dir(&self) -> Arc<dyn MemberDir> {
         Arc::new(self.dir.clone())
+    }
+
+    fn backup_index(&self) -> Option<Arc<dyn Fn() -> u64 + Send + Sync>> {
+        let path = self.backup.clone()?;
+        let disk = Arc::clone(&self.dir.disk);
+        Some(Arc::new(move || {
+            backup::last_index(&disk, &path).unwrap_or_else(|error| {
+                // The file need not exist while the cluster does.
+                tracing::info!("this member has no backup to offer: {error}");
+                0
+            })
+        }))
     }
 
     async fn start(

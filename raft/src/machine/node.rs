@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::changes::Changes;
-use super::encoding::{decode, encode_intact};
+use super::encoding::{decode, encode_message};
 use super::healing::Healing;
 use super::keys::KeyError;
 use super::metrics::Metrics;
@@ -153,7 +153,7 @@ impl<M: Machine> Node<M> {
     /// not arrive as it was sent, or the cluster is still at a [version](Machine::VERSION) that does not understand it.
     /// [`Unknown`](RequestError::Unknown): it may have been applied, or may still be. Read the state to find out.
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
-        let response = self.raw.call_checked(encode_intact(&command).map_err(Reason::from)).await?;
+        let response = self.raw.call_checked(encode_message(&command).map_err(Reason::from)).await?;
         decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
     }
 
@@ -188,7 +188,7 @@ impl<M: Machine> Node<M> {
     /// See [`KeyError`]. While a member runs a release before 0.4.0, the call is not done, with [`Reason::Encoding`].
     pub async fn call_with_key(&self, key: &str, command: M::Command) -> Result<M::Response, KeyError> {
         let response =
-            self.raw.call_checked_with_key(key, encode_intact(&command).map_err(Reason::from)).await?;
+            self.raw.call_checked_with_key(key, encode_message(&command).map_err(Reason::from)).await?;
         decode(&response).map_err(KeyError::NoResponse)
     }
 
@@ -307,7 +307,11 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// The file is damaged or of another type, the directory is not empty, or a disk failed.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> io::Result<LogId> {
-        backup::restore(&Environment::real().disk, &Versions::of::<M>(), backup.as_ref(), dir.as_ref(), None)
+        backup::restore_on_large_stack(
+            Versions::of::<M>(),
+            backup.as_ref().to_owned(),
+            dir.as_ref().to_owned(),
+        )
     }
 
     /// Prepares to recover a cluster that has lost its majority for good, from the data of this member, which must not run. Changes nothing

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::io;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::calls::{Calls, PAUSE, timed_out, unless};
@@ -27,8 +27,8 @@ pub use super::versions::{ApplyError, Instance, Version, Versions};
 use super::wire::Reply;
 use super::{backup, switch};
 use crate::blocking::run_on;
-use crate::clock::{BoxFuture, sleep, timeout};
-use crate::core::{LogId, Reason, RequestError};
+use crate::clock::{BoxFuture, sleep, timeout, unix_ms};
+use crate::core::{LogId, Reason, RequestError, SplitMix64};
 use crate::node::{Environment, RaftHandle, StopReason};
 use crate::supervisor::{HealingError, role_obstacle};
 use crate::why::{Report, with_names};
@@ -39,6 +39,8 @@ pub struct RawNode {
     life: Arc<Life>,
     counters: Arc<CallCounters>,
     environment: Environment,
+    /// Held while a backup is being written.
+    backup_turn: Arc<Mutex<()>>,
 }
 
 impl RawNode {
@@ -48,7 +50,8 @@ impl RawNode {
         parts.environment.blocking = Arc::new(crate::blocking::LargeStacks(parts.environment.blocking));
         Box::pin(async move {
             let environment = parts.environment.clone();
-            Ok(Self { life: Life::begin(known, parts).await?, counters: Arc::default(), environment })
+            let life = Life::begin(known, parts).await?;
+            Ok(Self { life, counters: Arc::default(), environment, backup_turn: Arc::default() })
         })
     }
 
@@ -291,8 +294,15 @@ impl RawNode {
         let applied = self.read_unconverted(|last, _| last.index);
         let file = self.raft().snapshot_from(applied).await.map_err(io::Error::other)?;
         let (raft, disk) = (self.raft().clone(), Arc::clone(&self.environment.disk));
+        let partial = backup::Partial {
+            owner: SplitMix64::derived(raft.cluster().unwrap_or(0) as u64, raft.id().0).next_u64(),
+            began_seconds: unix_ms(self.calls().clock.calendar_time()) / 1_000,
+            process: self.calls().process,
+        };
+        let turn = Arc::clone(&self.backup_turn);
         let save = move || {
-            backup::save(&disk, raft.id(), raft.snapshot_frames(&file)?, &path).map(|()| file.meta.last)
+            let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+            backup::save(&disk, partial, raft.snapshot_frames(&file)?, &path).map(|()| file.meta.last)
         };
         let saved = run_on(&*self.environment.blocking.worker("snapshot"), save).await;
         let last = saved.unwrap_or_else(|| Err(io::Error::other(Reason::Stopped)))?;

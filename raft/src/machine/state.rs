@@ -16,7 +16,7 @@ use super::Context;
 use super::encoding::{UnknownFields, ValueError, needs_format_4};
 use super::keys::{KeyedCall, KeyedReply, Keys};
 use super::sessions::Sessions;
-use super::versions::{Instance, NotApplied, Versions};
+use super::versions::{Instance, NotApplied, Versions, unreturnable};
 use super::wire::{Body, Content, FORMAT_3, FORMAT_4, Reply, Unpacked, pack, unpack_entry};
 use crate::core::{Entry, Index, LogId, NodeId, Payload, SplitMix64};
 use crate::state_machine::Applied;
@@ -341,7 +341,7 @@ impl State {
         }
         let (response, reply) = match response.bytes.map(Bytes::from) {
             Ok(bytes) => (bytes.clone(), Reply::Done(bytes)),
-            Err(error) => (Bytes::new(), Reply::BadResponse(error.into())),
+            Err(error) => (Bytes::new(), Reply::BadResponse(unreturnable(&error))),
         };
         self.forget_spent();
         Ok((reply, Effect::Command(AppliedCommand { command, response, ..applied })))
@@ -421,6 +421,15 @@ impl State {
             return Err(Unreadable::ByOldRelease(part));
         }
         Ok(encoded)
+    }
+
+    /// What a snapshot that begins with these bytes adds to its indexes; `None` before format 3.
+    pub(super) fn index_offset_in(head: &[u8]) -> Option<u64> {
+        let mut rest = head.get(1..)?;
+        while take::<String>(&mut rest).ok()? != "index_offset" {
+            rmpv::decode::read_value(&mut rest).ok()?;
+        }
+        take(&mut rest).ok()
     }
 
     /// Decodes a snapshot.

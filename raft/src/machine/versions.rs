@@ -13,8 +13,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoding::{
-    Misfit, StateDigest, UnknownFields, ValueError, decode, decode_whole, difference, digest_encoded,
-    encode_compatibly, encode_extended, encode_intact, encode_plain, parse,
+    Digests, Misfit, StateDigest, UnknownFields, ValueError, check_depth, decode, decode_whole, difference,
+    digest_encoded, encode_compatibly, encode_extended, encode_intact, encode_message, encode_plain,
+    encode_shallow, parse,
 };
 use super::keys::KeyLimits;
 use super::wire::FORMAT_4;
@@ -40,7 +41,7 @@ impl<M: Machine> Previous<M> {
         const { assert!(Old::VERSION < M::VERSION, "`VERSION` must be higher than that of the previous type") };
         let conversion = Conversion {
             state: Box::new(move |old| Instance(Box::new(state(old.into_machine())))),
-            response: Box::new(move |old| Ok(encode_intact(&response(decode(old)?))?)),
+            response: Box::new(move |old| Ok(encode_message(&response(decode(old)?))?)),
         };
         Self { versions: Versions::of::<Old>(), conversion, next: PhantomData }
     }
@@ -60,7 +61,7 @@ pub struct Version {
     initial: fn() -> Instance,
     load: fn(&[u8], UnknownFields) -> Result<Instance, Misfit>,
     reencode_command: fn(&[u8], UnknownFields) -> Result<Vec<u8>, Misfit>,
-    digest_command: fn(&[u8]) -> Result<u64, ValueError>,
+    digest_command: fn(&[u8]) -> Result<Digests, ValueError>,
     /// From the version before; `None` for the oldest.
     conversion: Option<Conversion>,
 }
@@ -91,12 +92,13 @@ impl Version {
     /// # Errors
     /// This version does not understand all of it.
     pub fn read_command(&self, command: &[u8]) -> Result<Vec<u8>, Misfit> {
+        check_depth(command).map_err(|error| Misfit::Unreadable(error.into()))?;
         (self.reencode_command)(command, UnknownFields::Refuse)
     }
 
-    /// A number that is the same for equal commands of this version.
+    /// A number that is the same for equal commands of this version, whatever the order in their lists.
     pub(super) fn fingerprint(&self, command: &[u8]) -> Result<u64, ValueError> {
-        (self.digest_command)(command)
+        Ok((self.digest_command)(command)?.lenient)
     }
 }
 
@@ -199,6 +201,8 @@ impl Versions {
     /// # Errors
     /// It cannot be decoded or encoded.
     pub fn upgrade_response(&self, from: u32, response: &[u8]) -> Result<Vec<u8>, String> {
+        // Before format 4, the state passes every response on.
+        check_depth(response).map_err(|error| unreturnable(&error))?;
         let mut conversions = self.conversions(from, self.newest.number);
         conversions.try_fold(response.to_vec(), |response, conversion| (conversion.response)(&response))
     }
@@ -214,7 +218,8 @@ impl Versions {
         };
         let mut old = read(self.get(to)?, command)?;
         let again = read(&self.newest, &old)?;
-        let is_same = self.newest.fingerprint(command)? == self.newest.fingerprint(&again)?;
+        let digest = self.newest.digest_command;
+        let is_same = digest(command)?.comparison == digest(&again)?.comparison;
         if !is_same && !crate::mutant!("machine-field-dropped") {
             let field = difference(command, &again).unwrap_or_default();
             return Err(format!("it would lose {}", if field.is_empty() { "its value" } else { &field }));
@@ -222,6 +227,14 @@ impl Versions {
         old.extend(parse(command).map_or(&[][..], |(_, rest)| rest));
         Ok(old)
     }
+}
+
+/// The message for the caller of a command whose response would not arrive intact.
+pub(super) fn unreturnable(error: &ValueError) -> String {
+    format!(
+        "the command was applied, but its response cannot be returned: {error}. Members compare their responses, so change those \
+         in a new `Machine::VERSION`"
+    )
 }
 
 /// Why a command has no response.
@@ -255,8 +268,8 @@ impl Response {
         if format < FORMAT_4 {
             return Ok(Self { bytes: encode_plain(response), digest: None });
         }
-        let encoded = encode_compatibly(response)?;
-        let digest = Some(encoded.digests.comparison);
+        let encoded = encode_shallow(response)?;
+        let digest = Some(encoded.digests.lenient);
         // Every member checks this, because each may have to answer a repetition of the call.
         Ok(Self { bytes: encoded.intact(response), digest })
     }
@@ -438,4 +451,37 @@ fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct Note {
+        tags: Vec<u8>,
+    }
+
+    fn digest<T: Serialize + DeserializeOwned>(response: &T) -> u64 {
+        Response::of(response, FORMAT_4).unwrap().digest.unwrap()
+    }
+
+    #[test]
+    fn the_order_in_a_list_is_no_difference_between_responses() {
+        assert_eq!(digest(&Note { tags: vec![1, 2] }), digest(&Note { tags: vec![2, 1] }));
+        assert_ne!(digest(&Note { tags: vec![1, 2] }), digest(&Note { tags: vec![1, 3] }));
+        assert_ne!(digest(&Note { tags: vec![0] }), digest(&Note { tags: Vec::new() }));
+    }
+
+    #[test]
+    fn a_response_keeps_its_digest_when_an_empty_field_is_no_longer_skipped() {
+        #[derive(Serialize, Deserialize)]
+        struct Unreadable {
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            tags: Vec<u8>,
+        }
+        assert_eq!(digest(&Unreadable { tags: Vec::new() }), digest(&Note { tags: Vec::new() }));
+    }
 }

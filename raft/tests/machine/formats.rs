@@ -69,3 +69,35 @@ async fn a_cluster_that_new_members_have_formed_has_format_4_and_adds_no_old_mem
     }
     assert!(!nodes[0].raft().membership().borrow().configuration.contains(NodeId(4)));
 }
+
+#[tokio::test]
+#[ignore = "ci tier"]
+async fn no_old_member_is_added_while_the_leader_has_not_applied_the_raise() {
+    let mut cluster = Cluster::new();
+    let [one, two] = cluster.start_without_third(true).await;
+    let [leader, follower] = if leader(&one).await == NodeId(1) { [one, two] } else { [two, one] };
+    let third = cluster.options(3);
+    let [address] = addresses();
+    cluster.members.push((4, address.clone()));
+    cluster.initialise(4, true);
+    tokio::spawn(Node::<Words>::start(cluster.options(4).joining()));
+    let before = follower.read(|_| ()).await.map(|()| follower.read_local(|last, _| last)).unwrap();
+    leader.read(|_| ()).await.unwrap();
+
+    // A member applies nothing while its state is being read.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let reader = leader.clone();
+    tokio::task::spawn_blocking(move || {
+        reader.read_local(|_, _| released.recv_timeout(Duration::from_secs(30)))
+    });
+    let _updated = Node::<Words>::start(third).await.unwrap();
+    while follower.read_local(|last, _| last) == before {
+        sleep(&RealClock, Duration::from_millis(20)).await;
+    }
+    let release_later = async {
+        sleep(&RealClock, Duration::from_millis(500)).await;
+        drop(release);
+    };
+    let (added, ()) = tokio::join!(leader.add_member(4, &address), release_later);
+    assert!(added.unwrap_err().to_string().contains("before 0.4.0"));
+}

@@ -88,6 +88,23 @@ async fn each_restore_onto_a_new_volume_has_higher_indexes() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
+async fn the_member_with_the_newest_backup_restores() {
+    let old = Cluster::of::<1>();
+    let node = old.start(1).await;
+    let [stale, newest] = ["stale", "newest"].map(|name| old.dir.path().join(name));
+    for backup in [&stale, &newest] {
+        node.call("word".to_owned()).await.unwrap();
+        node.backup(backup).await.unwrap();
+    }
+    let mut cluster = Cluster::new();
+    cluster.members = (1..).zip(std::collections::BTreeSet::from(addresses::<3>())).collect();
+    let start = |id, backup| Node::<Words>::start_healing(cluster.healing(id).restoring(backup));
+    let (one, ..) = tokio::try_join!(start(1, &stale), start(2, &newest), start(3, &newest)).unwrap();
+    assert_eq!(one.read(|words| words.0.len()).await.unwrap(), 2);
+}
+
+#[tokio::test]
 async fn a_recovery_needs_a_lost_majority_and_uses_no_index_again() {
     let cluster = Cluster::new();
     let nodes = cluster.start_all().await;

@@ -68,10 +68,19 @@ async fn backups_to_one_path_take_turns() {
     let cluster = Cluster::of::<1>();
     let node = cluster.start(1).await;
     node.call("word".repeat(200_000)).await.unwrap();
+    // It stands for another process, whose member has the same id.
+    let other = Cluster::of::<1>();
+    let mut options = other.options(1);
+    options.raft.core.seed = 2;
+    let twin = Node::<Words>::start(options).await.unwrap();
+    twin.call("word".repeat(200_000)).await.unwrap();
     let path = cluster.dir.path().join("backup");
+    let leftover = cluster.dir.path().join("backup.7-1000-9.partial");
+    std::fs::write(&leftover, "from a process that was killed in 1970").unwrap();
     for _ in 0..5 {
-        tokio::try_join!(node.backup(&path), node.backup(&path), node.backup(&path)).unwrap();
+        tokio::try_join!(node.backup(&path), node.backup(&path), twin.backup(&path)).unwrap();
     }
+    assert!(!leftover.exists());
     Node::<Words>::restore(&path, cluster.dir.path().join("restored")).unwrap();
 }
 
@@ -106,7 +115,7 @@ async fn a_deep_state_is_saved_or_refused_and_overflows_no_stack() {
     assert!(node.backup(cluster.dir.path().join("backup")).await.is_err());
     node.call(3_000).await.unwrap();
     let refusal = node.backup(cluster.dir.path().join("backup")).await.unwrap_err().to_string();
-    assert!(refusal.contains("nested too deeply"));
+    assert!(refusal.contains("nested more than 4096 levels deep"));
 }
 
 /// Without tags, it leaves out a field that it then requires.

@@ -153,6 +153,15 @@ enum Command {
     KeepLossy,
     /// Keeps a number that differs on one member.
     KeepLocal,
+    /// Keeps a [`chain`] of this length.
+    KeepChain(u32),
+    /// Keeps a text of this length.
+    KeepText(usize),
+}
+
+/// A value with this many levels around its innermost one.
+fn chain(levels: u32) -> Shape {
+    (0..levels).fold(Shape::UnitVariant, |inner, _| Shape::Options(Some(Some(Some(Box::new(inner))))))
 }
 
 /// Keeps each value, and answers with it.
@@ -169,6 +178,8 @@ impl<const VERSION: u32> Shelf<VERSION> {
         let shape = match command {
             Command::Keep(shape) => shape,
             Command::KeepLossy => Shape::List(vec![Shape::Untagged(Untagged::Large(1))]),
+            Command::KeepChain(levels) => chain(levels),
+            Command::KeepText(bytes) => Shape::Flat(Flat { rest: BTreeMap::new(), tag: "x".repeat(bytes) }),
             Command::KeepLocal => {
                 let is_third = LOCAL_CALLS.fetch_add(1, Ordering::Relaxed) == 2;
                 self.shapes.push(Shape::Unsigned(is_third.into(), 0, 0, 0));
@@ -263,6 +274,48 @@ async fn every_shape_survives_a_call_a_snapshot_an_upgrade_and_a_backup_or_is_re
     assert!(error.contains("another value after decoding at `List.0.Untagged`"), "{error}");
     let error = node.backup(&backup).await.unwrap_err().to_string();
     assert!(error.contains(&format!("at `shapes.{}.List.0.Untagged`", kept.len())), "{error}");
+}
+
+/// Starts two members, and returns the follower first.
+async fn follower_and_leader(cluster: &Cluster) -> [Node<Shelf<1>>; 2] {
+    let start = |id| Node::<Shelf<1>>::start(cluster.options(id));
+    let (one, two) = tokio::try_join!(start(1), start(2)).unwrap();
+    if leader(&one).await == NodeId(1) { [two, one] } else { [one, two] }
+}
+
+// The thread of a test has as much stack as a worker of tokio.
+#[tokio::test]
+async fn a_deeply_nested_value_is_refused_and_overflows_no_stack() {
+    let cluster = Cluster::of::<2>();
+    let [node, leader] = follower_and_leader(&cluster).await;
+    // The type's own `Drop` recurses too, on the thread that has the last handle.
+    std::mem::forget((node.clone(), leader));
+    let mut changes = node.changes();
+    changes.next().await;
+    assert_eq!(node.call(Command::Keep(chain(127))).await, Ok(chain(127)));
+    for levels in [128, 2_000] {
+        let refusal = node.call(Command::Keep(chain(levels))).await.unwrap_err().to_string();
+        assert!(refusal.starts_with("not done") && refusal.contains("more than 128 levels"), "{refusal}");
+    }
+    let error = node.call_with_key("key", Command::KeepChain(4_000)).await.unwrap_err().to_string();
+    assert!(error.contains("was applied") && error.contains("more than 128 levels"), "{error}");
+    changes.next().await;
+
+    let backup = cluster.dir.path().join("backup");
+    node.backup(&backup).await.unwrap();
+    Node::<Shelf<1>>::restore(&backup, cluster.dir.path().join("restored")).unwrap();
+    node.call(Command::KeepChain(20_000)).await.unwrap_err();
+    let refusal = node.backup(&backup).await.unwrap_err().to_string();
+    assert!(refusal.contains("more than 4096 levels") && refusal.len() < 1_000, "{refusal}");
+    assert_eq!(node.call(Command::Keep(Shape::UnitVariant)).await, Ok(Shape::UnitVariant));
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_large_to_be_sent_says_so() {
+    let cluster = Cluster::of::<2>();
+    let [follower, _leader] = follower_and_leader(&cluster).await;
+    let error = follower.call(Command::KeepText(17 << 20)).await.map(drop).unwrap_err().to_string();
+    assert!(error.contains("was applied") && error.contains("frame_bytes_max"), "{error}");
 }
 
 #[tokio::test]

@@ -160,7 +160,9 @@ async fn a_key_keeps_its_command_and_response_across_a_restart_and_a_switch() {
     let new: Node<Sum> = restart(&cluster, &old).await;
     switched(&new).await;
     assert_eq!(new.call_with_key("a", Add { amount: 5, bonus: 0 }).await, Ok((5, 0)));
-    assert_eq!(new.call_with_key("a", Add { amount: 5, bonus: 1 }).await, Err(KeyError::Reused));
+    // The new program may build this command from the same request.
+    let error = new.call_with_key("a", Add { amount: 5, bonus: 1 }).await.unwrap_err();
+    assert_eq!(error, KeyError::OtherVersion { version: 1 });
     assert_eq!(new.call_with_key("b", Add { amount: 5, bonus: 1 }).await, Ok((11, 1)));
 }
 

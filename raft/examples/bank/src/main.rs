@@ -52,6 +52,7 @@ async fn book(
         let status = match error {
             KeyError::Invalid => StatusCode::BAD_REQUEST,
             KeyError::Reused => StatusCode::UNPROCESSABLE_ENTITY,
+            KeyError::OtherVersion { .. } => StatusCode::CONFLICT,
             KeyError::Full | KeyError::Request(_) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -87,6 +87,19 @@ fn refusal(what: &str, obstacle: Obstacle) -> Reason {
     Reason::Encoding(format!("{what} needs raftkv 0.4.0 on all members, but {obstacle}"))
 }
 
+/// On the leader, before it adds a member: keeps the format as it is until the result is dropped.
+///
+/// Otherwise a member of an old release could pass [`check_new_member`], and be added just after the entry that raises the format.
+pub(super) async fn delay_raise(calls: &Calls) -> Result<Option<tokio::sync::MutexGuard<'_, ()>>, Reason> {
+    if has_format_4(calls) {
+        return Ok(None);
+    }
+    let turn = calls.format_turn.lock().await;
+    // An earlier leader may have appended that entry.
+    calls.catch_up().await?;
+    Ok(Some(turn))
+}
+
 /// On the leader: refuses a new member that would stop at the first entry.
 pub(super) async fn check_new_member(calls: &Calls, id: NodeId, address: &str) -> Result<(), Reason> {
     if !has_format_4(calls) || calls.raft.membership().borrow().configuration.contains(id) {
@@ -121,6 +134,7 @@ pub(in crate::machine) async fn try_raise(calls: &Arc<Calls>) -> Result<(), Obst
         return Err(Obstacle::Silent(member));
     }
     let Ok(calendar_ms) = calendar::now_ms(calls).await else { return Err(Obstacle::ChangeInProgress) };
+    let _turn = calls.format_turn.lock().await;
     // The removal of an old member could still be rolled back, and one that was added meanwhile has not been asked.
     if !asked.committed || calls.raft.membership().borrow().index != asked.index {
         return Err(Obstacle::ChangeInProgress);

@@ -14,10 +14,10 @@ use super::nested_options::SOME;
 use super::path::{PathError, key_name};
 use crate::core::SplitMix64;
 
-/// No deeper value can be decoded. Without a limit, a state that keeps growing would overflow the stack of every member.
-const DEPTH_MAX: u16 = 4_096;
+/// Without a limit, a state that keeps growing would overflow the stack of every member.
+pub(super) const DEPTH_MAX: u16 = 4_096;
 
-/// The two digests of a value.
+/// The digests of a value.
 #[derive(Clone, Copy, Default)]
 pub(in crate::machine) struct Digests {
     /// Is the same for a value before encoding and after decoding. The names of types and the widths of numbers count, because only they
@@ -25,17 +25,28 @@ pub(in crate::machine) struct Digests {
     pub(super) round_trip: u64,
     /// Is the same on two members, whose programs may name their types differently. It is part of format 4.
     pub(in crate::machine) comparison: u64,
+    /// Like `comparison`, for responses and the commands of idempotency keys, where a false difference stops a member or fails a
+    /// repetition. It is part of format 4, and ignores two more things:
+    ///
+    /// - The order in lists, because a `HashMap` may be serialized as one.
+    /// - Empty fields of structs. A response with `skip_serializing_if` cannot be read back, and the first member whose program is
+    ///   corrected must still agree with the others.
+    pub(in crate::machine) lenient: u64,
+    /// Whether the value is zero, false, `None`, or has no parts that count in `lenient`.
+    is_empty: bool,
 }
 
 impl Digests {
-    const fn both(digest: u64) -> Self {
-        Self { round_trip: digest, comparison: digest }
+    const fn all(digest: u64) -> Self {
+        Self { round_trip: digest, comparison: digest, lenient: digest, is_empty: false }
     }
 
     fn followed_by(self, next: Self) -> Self {
         Self {
             round_trip: mix(self.round_trip, next.round_trip),
             comparison: mix(self.comparison, next.comparison),
+            lenient: mix(self.lenient, next.lenient),
+            is_empty: false,
         }
     }
 
@@ -52,14 +63,14 @@ pub(super) struct Summary {
     pub(super) has_nested_options: bool,
 }
 
-/// Fails if the value's `Serialize` does.
-pub(super) fn summarize<T: Serialize>(value: &T) -> Result<Summary, PathError> {
-    let mut walk = Walk::new(Job::OnlyDigests);
+/// Fails if the value's `Serialize` does, or it has more levels than `depth_max`.
+pub(super) fn summarize<T: Serialize>(value: &T, depth_max: u16) -> Result<Summary, PathError> {
+    let mut walk = Walk { depth_max, ..Walk::new(Job::OnlyDigests) };
     match value.serialize(&mut walk) {
         Ok(digests) => Ok(Summary { digests, has_nested_options: walk.has_nested_options }),
         // Only a search knows the names of keys.
         Err(error) => {
-            let mut search = Walk::new(Job::Collect(BTreeSet::new()));
+            let mut search = Walk { depth_max, ..Walk::new(Job::Collect(BTreeSet::new())) };
             Err(value.serialize(&mut search).err().unwrap_or(error))
         }
     }
@@ -161,14 +172,15 @@ fn is_list(collection: &str) -> bool {
 /// In which digests the order of a value's parts counts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
-    Both,
+    All,
     OnlyComparison,
-    Neither,
+    None,
 }
 
 struct Walk {
     job: Job,
     depth: u16,
+    depth_max: u16,
     /// How many `Some` are directly around the current value.
     somes: u8,
     has_nested_options: bool,
@@ -176,13 +188,13 @@ struct Walk {
 
 impl Walk {
     const fn new(job: Job) -> Self {
-        Self { job, depth: 0, somes: 0, has_nested_options: false }
+        Self { job, depth: 0, depth_max: DEPTH_MAX, somes: 0, has_nested_options: false }
     }
 
     /// Walks through a part of the current value.
     fn descend<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<Digests, PathError> {
-        if self.depth == DEPTH_MAX {
-            return Err(PathError::new("it is nested too deeply"));
+        if self.depth == self.depth_max {
+            return Err(PathError::too_deep(self.depth_max));
         }
         self.depth += 1;
         let digests = part.serialize(&mut *self);
@@ -204,13 +216,14 @@ impl Walk {
         if let Some(stack) = self.stack() {
             stack.push(encoded.to_owned());
         }
-        Digests::both(mix(kind as u64, word))
+        Digests { is_empty: word == 0, ..Digests::all(mix(kind as u64, word)) }
     }
 
     /// `bits` is the two's complement. `width` is the number of bits in its type, without the sign.
     fn integer(&mut self, bits: u128, width: u32, encoded: &ValueRef<'_>) -> Digests {
         let low = self.leaf(Kind::Integer, bits as u64, encoded);
-        Digests::both(mix(low.comparison, (bits >> 64) as u64)).with_type(width.into())
+        let digests = Digests::all(mix(low.comparison, (bits >> 64) as u64));
+        Digests { is_empty: bits == 0, ..digests }.with_type(width.into())
     }
 
     /// The bits of a NaN differ between processors.
@@ -231,9 +244,9 @@ impl Walk {
         self.somes = 0;
         let digest = mix(kind as u64, of_name(variant.unwrap_or_default()));
         Parts {
-            digests: Digests::both(digest).with_type(of_name(name)),
+            digests: Digests { is_empty: variant.is_none(), ..Digests::all(digest) }.with_type(of_name(name)),
             kind,
-            order: if matches!(kind, Kind::Sequence) { Order::Both } else { Order::Neither },
+            order: if matches!(kind, Kind::Sequence) { Order::All } else { Order::None },
             variant,
             first_on_stack: self.stack().map_or(0, |stack| stack.len()),
             position: 0,
@@ -317,7 +330,7 @@ impl<'a> Serializer for &'a mut Walk {
             return Err(PathError::new("too many `Some` are nested"));
         };
         self.somes = somes;
-        Ok(Digests::both(Kind::Some as u64).followed_by(value.serialize(self)?))
+        Ok(Digests::all(Kind::Some as u64).followed_by(value.serialize(self)?))
     }
 
     fn serialize_unit(self) -> Result<Digests, PathError> {
@@ -353,17 +366,17 @@ impl<'a> Serializer for &'a mut Walk {
         value: &T,
     ) -> Result<Digests, PathError> {
         let mut parts = self.parts(Kind::Map, name, None);
-        parts.field(variant, value)?;
+        parts.named(variant, value)?;
         Ok(parts.finish())
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, PathError> {
-        Ok(self.sequence(Order::Neither))
+        Ok(self.sequence(Order::None))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digests, PathError> {
         let is_ordered = is_list(type_name::<I>()) && !matches!(self.job, Job::UnorderedDigest);
-        let order = if is_ordered { Order::OnlyComparison } else { Order::Neither };
+        let order = if is_ordered { Order::OnlyComparison } else { Order::None };
         let mut parts = self.sequence(order);
         for item in items {
             parts.element(&item)?;
@@ -430,30 +443,43 @@ impl Parts<'_> {
         let digests = self.walk.descend(value);
         let position = self.position;
         self.position += 1;
-        self.add(Digests::default(), digests, &position)
+        self.add(Digests::default(), digests, &position)?;
+        Ok(())
     }
 
+    /// Adds a field of a struct.
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), PathError> {
+        let before = self.digests;
+        if self.named(name, value)?.is_empty {
+            self.digests.lenient = before.lenient;
+            self.digests.is_empty = before.is_empty;
+        }
+        Ok(())
+    }
+
+    /// Adds a value under a name, and returns the digests of that value.
+    fn named<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<Digests, PathError> {
         if let Some(stack) = self.walk.stack() {
             stack.push(name.into());
         }
         let digests = self.walk.descend(value);
-        self.add(Digests::both(of_name(name)), digests, &name)
+        self.add(Digests::all(of_name(name)), digests, &name)
     }
 
-    /// Adds a value under its key. `step` names it in errors.
+    /// Adds a value under its key, and returns the digests of that value. `step` names it in errors.
     fn add(
         &mut self,
         key: Digests,
         value: Result<Digests, PathError>,
         step: &dyn std::fmt::Display,
-    ) -> Result<(), PathError> {
+    ) -> Result<Digests, PathError> {
         let variant = self.variant;
         let located = |error: PathError| match variant {
             Some(variant) => error.inside(step).inside(variant),
             None => error.inside(step),
         };
-        let part = key.followed_by(value.map_err(located)?);
+        let value = value.map_err(located)?;
+        let part = key.followed_by(value);
         match &mut self.walk.job {
             Job::Collect(parts) => _ = parts.insert(part.round_trip),
             Job::FailUnlessIn(parts) if !parts.contains(&part.round_trip) => {
@@ -461,12 +487,14 @@ impl Parts<'_> {
             }
             _ => {}
         }
-        let order = if crate::mutant!("machine-map-order-counts") { Order::Both } else { self.order };
+        let order = if crate::mutant!("machine-map-order-counts") { Order::All } else { self.order };
         self.digests = Digests {
-            round_trip: combine(self.digests.round_trip, part.round_trip, order == Order::Both),
-            comparison: combine(self.digests.comparison, part.comparison, order != Order::Neither),
+            round_trip: combine(self.digests.round_trip, part.round_trip, order == Order::All),
+            comparison: combine(self.digests.comparison, part.comparison, order != Order::None),
+            lenient: combine(self.digests.lenient, part.lenient, order == Order::All),
+            is_empty: false,
         };
-        Ok(())
+        Ok(value)
     }
 
     /// Ends the value. On the stack of the tree, it replaces its parts.
@@ -531,7 +559,7 @@ impl ser::SerializeMap for Parts<'_> {
     type Error = PathError;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), PathError> {
-        self.key = key.serialize(&mut *self.walk)?;
+        self.key = self.walk.descend(key)?;
         if matches!(self.walk.job, Job::Collect(_) | Job::FailUnlessIn(_)) {
             let encoded = rmp_serde::to_vec_named(key).unwrap_or_default();
             self.key_name = super::parse(&encoded).map(|(key, _)| key_name(&key)).unwrap_or_default();
@@ -542,7 +570,8 @@ impl ser::SerializeMap for Parts<'_> {
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), PathError> {
         let digests = self.walk.descend(value);
         let name = std::mem::take(&mut self.key_name);
-        self.add(self.key, digests, &name)
+        self.add(self.key, digests, &name)?;
+        Ok(())
     }
 
     fn end(self) -> Result<Digests, PathError> {

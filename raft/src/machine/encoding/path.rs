@@ -4,6 +4,9 @@ use std::fmt;
 
 use rmpv::Value;
 
+/// How many steps of a path a message shows.
+const STEPS_SHOWN_MAX: usize = 24;
+
 /// An error of serde, with the path of the part that has caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}{}", self.place())]
@@ -11,11 +14,21 @@ pub(super) struct PathError {
     message: String,
     /// Fields, variants, keys and positions, the innermost first.
     steps: Vec<String>,
+    is_too_deep: bool,
 }
 
 impl PathError {
     pub(super) fn new(message: impl fmt::Display) -> Self {
-        Self { message: message.to_string(), steps: Vec::new() }
+        Self { message: message.to_string(), steps: Vec::new(), is_too_deep: false }
+    }
+
+    pub(super) fn too_deep(depth_max: u16) -> Self {
+        let message = format!("it is nested more than {depth_max} levels deep");
+        Self { message, steps: Vec::new(), is_too_deep: true }
+    }
+
+    pub(super) const fn is_too_deep(&self) -> bool {
+        self.is_too_deep
     }
 
     /// The same error, seen from the value that has this part.
@@ -29,7 +42,11 @@ impl PathError {
         if self.steps.is_empty() {
             return String::new();
         }
-        let steps: Vec<&str> = self.steps.iter().rev().map(String::as_str).collect();
+        let mut steps: Vec<&str> = self.steps.iter().rev().map(String::as_str).collect();
+        if steps.len() > STEPS_SHOWN_MAX {
+            steps.drain(STEPS_SHOWN_MAX / 2..steps.len() - STEPS_SHOWN_MAX / 2);
+            steps.insert(STEPS_SHOWN_MAX / 2, "(more)");
+        }
         format!(" at `{}`", steps.join("."))
     }
 }

@@ -68,11 +68,14 @@ fn response(
         let earlier = versions.get(first.version).map_err(KeyError::NoResponse)?;
         match versions.downgrade_command(command, first.version) {
             Ok(old) => earlier.fingerprint(&old).ok(),
-            // That version could not have had this command.
             Err(_) => None,
         }
     };
     if fingerprint != Some(first.fingerprint) && !crate::mutant!("machine-key-reused") {
+        // Two programs can build different commands from one request, and the state keeps too little to translate the first one.
+        if first.version != call.version {
+            return Err(KeyError::OtherVersion { version: first.version });
+        }
         return Err(KeyError::Reused);
     }
     let Some(response) = first.response else {

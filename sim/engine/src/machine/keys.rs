@@ -103,7 +103,9 @@ async fn repeat(
     match node.call_with_key(&key, &earlier.command).await {
         Ok(response) if earlier.response.as_ref().is_none_or(|first| is_same_response(first, &response)) => {}
         Ok(_) => return fail(format!("a repetition of #{key} got another response")),
-        Err(KeyError::Reused) => return fail(format!("a repetition of #{key} counts as another command")),
+        Err(KeyError::Reused | KeyError::OtherVersion { .. }) => {
+            return fail(format!("a repetition of #{key} counts as another command"));
+        }
         Err(_) => return Ok(()),
     }
     let Some(other) = other.filter(|other| content(other) != content(&earlier.command)) else {
