@@ -170,6 +170,17 @@ struct Shelf<const VERSION: u32> {
     shapes: Vec<Shape>,
 }
 
+/// Takes a long [`chain`] apart in a loop. The derived code would recurse, on the thread that stops the member.
+impl<const VERSION: u32> Drop for Shelf<VERSION> {
+    fn drop(&mut self) {
+        while let Some(shape) = self.shapes.pop() {
+            if let Shape::Options(Some(Some(Some(inner)))) = shape {
+                self.shapes.push(*inner);
+            }
+        }
+    }
+}
+
 /// How often [`Command::KeepLocal`] was applied in this process.
 static LOCAL_CALLS: AtomicU64 = AtomicU64::new(0);
 
@@ -206,7 +217,7 @@ impl Machine for Shelf<2> {
     const VERSION: u32 = 2;
 
     fn previous() -> Option<Previous<Self>> {
-        Some(Previous::new(|old: Shelf<1>| Self { shapes: old.shapes }, |response| response))
+        Some(Previous::new(|old: Shelf<1>| Self { shapes: old.shapes.clone() }, |response| response))
     }
 
     fn apply(&mut self, command: Command, _: &Context) -> Shape {
@@ -287,9 +298,7 @@ async fn follower_and_leader(cluster: &Cluster) -> [Node<Shelf<1>>; 2] {
 #[tokio::test]
 async fn a_deeply_nested_value_is_refused_and_overflows_no_stack() {
     let cluster = Cluster::of::<2>();
-    let [node, leader] = follower_and_leader(&cluster).await;
-    // The type's own `Drop` recurses too, on the thread that has the last handle.
-    std::mem::forget((node.clone(), leader));
+    let [node, _leader] = follower_and_leader(&cluster).await;
     let mut changes = node.changes();
     changes.next().await;
     assert_eq!(node.call(Command::Keep(chain(127))).await, Ok(chain(127)));
