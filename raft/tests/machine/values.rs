@@ -153,12 +153,32 @@ enum Command {
     KeepLossy,
     /// Keeps a number that differs on one member.
     KeepLocal,
+    /// Keeps a [`chain`] of this length.
+    KeepChain(u32),
+    /// Keeps a text of this length.
+    KeepText(usize),
+}
+
+/// A value with this many levels around its innermost one.
+fn chain(levels: u32) -> Shape {
+    (0..levels).fold(Shape::UnitVariant, |inner, _| Shape::Options(Some(Some(Some(Box::new(inner))))))
 }
 
 /// Keeps each value, and answers with it.
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Shelf<const VERSION: u32> {
     shapes: Vec<Shape>,
+}
+
+/// Takes a long [`chain`] apart in a loop. The derived code would recurse, on the thread that stops the member.
+impl<const VERSION: u32> Drop for Shelf<VERSION> {
+    fn drop(&mut self) {
+        while let Some(shape) = self.shapes.pop() {
+            if let Shape::Options(Some(Some(Some(inner)))) = shape {
+                self.shapes.push(*inner);
+            }
+        }
+    }
 }
 
 /// How often [`Command::KeepLocal`] was applied in this process.
@@ -169,6 +189,8 @@ impl<const VERSION: u32> Shelf<VERSION> {
         let shape = match command {
             Command::Keep(shape) => shape,
             Command::KeepLossy => Shape::List(vec![Shape::Untagged(Untagged::Large(1))]),
+            Command::KeepChain(levels) => chain(levels),
+            Command::KeepText(bytes) => Shape::Flat(Flat { rest: BTreeMap::new(), tag: "x".repeat(bytes) }),
             Command::KeepLocal => {
                 let is_third = LOCAL_CALLS.fetch_add(1, Ordering::Relaxed) == 2;
                 self.shapes.push(Shape::Unsigned(is_third.into(), 0, 0, 0));
@@ -195,7 +217,7 @@ impl Machine for Shelf<2> {
     const VERSION: u32 = 2;
 
     fn previous() -> Option<Previous<Self>> {
-        Some(Previous::new(|old: Shelf<1>| Self { shapes: old.shapes }, |response| response))
+        Some(Previous::new(|old: Shelf<1>| Self { shapes: old.shapes.clone() }, |response| response))
     }
 
     fn apply(&mut self, command: Command, _: &Context) -> Shape {
@@ -263,6 +285,46 @@ async fn every_shape_survives_a_call_a_snapshot_an_upgrade_and_a_backup_or_is_re
     assert!(error.contains("another value after decoding at `List.0.Untagged`"), "{error}");
     let error = node.backup(&backup).await.unwrap_err().to_string();
     assert!(error.contains(&format!("at `shapes.{}.List.0.Untagged`", kept.len())), "{error}");
+}
+
+/// Starts two members, and returns the follower first.
+async fn follower_and_leader(cluster: &Cluster) -> [Node<Shelf<1>>; 2] {
+    let start = |id| Node::<Shelf<1>>::start(cluster.options(id));
+    let (one, two) = tokio::try_join!(start(1), start(2)).unwrap();
+    if leader(&one).await == NodeId(1) { [two, one] } else { [one, two] }
+}
+
+// The thread of a test has as much stack as a worker of tokio.
+#[tokio::test]
+async fn a_deeply_nested_value_is_refused_and_overflows_no_stack() {
+    let cluster = Cluster::of::<2>();
+    let [node, _leader] = follower_and_leader(&cluster).await;
+    let mut changes = node.changes();
+    changes.next().await;
+    assert_eq!(node.call(Command::Keep(chain(127))).await, Ok(chain(127)));
+    for levels in [128, 2_000] {
+        let refusal = node.call(Command::Keep(chain(levels))).await.unwrap_err().to_string();
+        assert!(refusal.starts_with("not done") && refusal.contains("more than 128 levels"), "{refusal}");
+    }
+    let error = node.call_with_key("key", Command::KeepChain(4_000)).await.unwrap_err().to_string();
+    assert!(error.contains("was applied") && error.contains("more than 128 levels"), "{error}");
+    changes.next().await;
+
+    let backup = cluster.dir.path().join("backup");
+    node.backup(&backup).await.unwrap();
+    Node::<Shelf<1>>::restore(&backup, cluster.dir.path().join("restored")).unwrap();
+    node.call(Command::KeepChain(20_000)).await.unwrap_err();
+    let refusal = node.backup(&backup).await.unwrap_err().to_string();
+    assert!(refusal.contains("more than 4096 levels") && refusal.len() < 1_000, "{refusal}");
+    assert_eq!(node.call(Command::Keep(Shape::UnitVariant)).await, Ok(Shape::UnitVariant));
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_large_to_be_sent_says_so() {
+    let cluster = Cluster::of::<2>();
+    let [follower, _leader] = follower_and_leader(&cluster).await;
+    let error = follower.call(Command::KeepText(17 << 20)).await.map(drop).unwrap_err().to_string();
+    assert!(error.contains("was applied") && error.contains("frame_bytes_max"), "{error}");
 }
 
 #[tokio::test]
