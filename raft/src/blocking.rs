@@ -109,6 +109,30 @@ impl Blocking for RealBlocking {
     }
 }
 
+/// Runs `job` on a thread with a large stack, and blocks until it has ended. Its panic goes on in the caller.
+pub(crate) fn on_large_stack<T: Send>(job: impl FnOnce() -> T + Send) -> T {
+    let mut job = Some(job);
+    let mut result = None;
+    run_scoped(&mut || result = job.take().map(|job| job()));
+    result.unwrap_or_else(|| panic!("a job has not run"))
+}
+
+/// Has no type parameters, so that the code for threads is compiled only once.
+fn run_scoped(job: &mut (dyn FnMut() + Send)) {
+    // madsim forbids threads.
+    if cfg!(madsim) {
+        return job();
+    }
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("large stack".to_owned()).stack_size(LARGE_STACK_BYTES);
+        match thread.spawn_scoped(scope, job).map(|thread| thread.join()) {
+            Ok(Ok(())) => {}
+            Ok(Err(panic)) => std::panic::resume_unwind(panic),
+            Err(error) => panic!("cannot start a thread with a large stack: {error}"),
+        }
+    });
+}
+
 /// Gives each worker a large stack.
 pub(crate) struct LargeStacks(pub(crate) SharedBlocking);
 

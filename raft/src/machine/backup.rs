@@ -2,7 +2,6 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 
 use super::state::State;
 use super::versions::Versions;
@@ -10,7 +9,6 @@ use crate::core::{Configuration, LogId, SnapshotMeta};
 use crate::disk::remove::{self, Replacement};
 use crate::disk::{Disk, LOCK_FILE, OpenMode, SharedDisk};
 use crate::identity;
-use crate::node::Environment;
 use crate::snapshot::backup::is_operators_file;
 use crate::snapshot::{ChunkReader, NO_CLUSTER, Origin, SnapshotDir, open_backup, restore_dir};
 use crate::state_machine::Applied;
@@ -107,15 +105,6 @@ pub(super) fn last_index(disk: &SharedDisk, backup: &Path) -> io::Result<u64> {
     let mut head = Vec::new();
     reader.take(STATE_HEAD_BYTES).read_to_end(&mut head)?;
     Ok(label.meta.last.index.0.saturating_add(State::index_offset_in(&head).unwrap_or(0)))
-}
-
-/// Runs [`restore`] on the real disk, and waits for it. The caller's stack may be too small to decode the state.
-pub(super) fn restore_on_large_stack(versions: Versions, backup: PathBuf, dir: PathBuf) -> io::Result<LogId> {
-    let Environment { disk, blocking, .. } = Environment::real();
-    let (sender, result) = mpsc::channel();
-    let job = move || _ = sender.send(restore(&disk, &versions, &backup, &dir, None));
-    blocking.worker_with_large_stack("restore").submit(Box::new(job));
-    result.recv().unwrap_or_else(|_| Err(io::Error::other("the type has panicked while its state was read")))
 }
 
 /// Prepares an empty data directory, so that its node starts with the state in a backup. With the time, the indexes jump as in a recovery.

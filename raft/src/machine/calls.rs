@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::encoding::{check_depth, encode, needs_format_4};
+use super::encoding::{encode, needs_format_4};
 use super::shared::Shared;
 use super::wire::{Body, Content, FORMAT_4, Reply, Request, Stamp, pack};
 use crate::blocking::{SharedBlocking, Worker};
@@ -353,7 +353,6 @@ impl Calls {
         let refused = |why| {
             Reason::Encoding(format!("the leader, member {}, refuses the command: {why}", self.raft.id().0))
         };
-        check_depth(command).map_err(|error| refused(error.to_string()))?;
         match self.shared.versions.get(version) {
             Ok(known) => known.read_command(command).map(drop).map_err(|misfit| {
                 refused(format!("{misfit}; the type was changed without a new `Machine::VERSION`"))

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use super::Machine;
-use super::encoding::{check_depth, decode};
+use super::encoding::decode_message;
 use super::shared::{Feed, FeedItem, Shared};
 use super::state::AppliedCommand;
 
@@ -85,11 +85,10 @@ impl<M: Machine> Changes<M> {
     }
 
     fn command(&self, applied: &AppliedCommand, is_replay: bool) -> Result<Change<M>, String> {
-        // Release 0.3.0 has appended commands of any depth.
-        check_depth(&applied.command)?;
-        let response = decode(&self.shared.versions.upgrade_response(applied.version, &applied.response)?)?;
+        let response =
+            decode_message(&self.shared.versions.upgrade_response(applied.version, &applied.response)?)?;
         let AppliedCommand { index, time, .. } = *applied;
-        Ok(Change::Command { index, time, command: decode(&applied.command)?, response, is_replay })
+        Ok(Change::Command { index, time, command: decode_message(&applied.command)?, response, is_replay })
     }
 }
 

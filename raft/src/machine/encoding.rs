@@ -12,7 +12,7 @@
 //! | [`encode`], [`encode_extended`] | yes | no | observers, and the functions below |
 //! | [`encode_compatibly`] | yes, but plainly if the type reads that | only then | commands and responses that are passed on |
 //! | [`encode_intact`] | the same | yes | snapshots and backups |
-//! | [`encode_message`] | the same | yes | a caller's command, which must not be [nested deeply](depth) |
+//! | [`encode_message`] | the same | yes | a caller's command, which may be [nested deeply](depth) |
 
 mod depth;
 mod digest;
@@ -27,9 +27,10 @@ use rmpv::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::blocking::on_large_stack;
 use crate::core::Reason;
-use depth::MESSAGE_DEPTH_MAX;
-pub(super) use depth::check_depth;
+use depth::SHALLOW_DEPTH_MAX;
+pub(super) use depth::with_stack_for;
 pub(super) use digest::Digests;
 use digest::{Summary, place_of_change, to_tree};
 use nested_options::PREFIX;
@@ -69,9 +70,6 @@ pub enum ValueError {
     /// Its `Serialize` or `Deserialize` has panicked with this message.
     #[error("its code panicked: {0}")]
     Panicked(String),
-    /// It is a command or response, and decoding it could overflow the stack.
-    #[error("it is nested more than {MESSAGE_DEPTH_MAX} levels deep; keep a long chain in a `Vec`")]
-    TooDeep,
 }
 
 impl ValueError {
@@ -173,22 +171,20 @@ pub fn encode_intact<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u
     encode_compatibly(value)?.intact(value)
 }
 
-/// Like [`encode_intact`], for a command or response. Needs little stack, however deep the value is.
-pub(super) fn encode_message<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, ValueError> {
-    encode_shallow(value)?.intact(value)
+/// Like [`encode_intact`], but needs little stack, however deep the value is.
+pub(super) fn encode_message<T: Serialize + DeserializeOwned + Send>(
+    value: T,
+) -> Result<Vec<u8>, ValueError> {
+    match digest::summarize(&value, SHALLOW_DEPTH_MAX) {
+        Ok(summary) => plain_if_intact(&value, encode_summarized(&value, &summary)?)?.intact(&value),
+        Err(error) if error.is_too_deep() => on_large_stack(move || encode_intact(&value)),
+        Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
+    }
 }
 
-/// Like [`encode_compatibly`], but refuses a value that is too deep for a command or response, before it is decoded.
-pub(super) fn encode_shallow<T: Serialize + DeserializeOwned>(value: &T) -> Result<Encoded, ValueError> {
-    let summary = match digest::summarize(value, MESSAGE_DEPTH_MAX) {
-        Ok(summary) => summary,
-        Err(error) if error.is_too_deep() => return Err(ValueError::TooDeep),
-        Err(error) => return Err(ValueError::unencodable(type_name::<T>(), &error)),
-    };
-    let encoded = encode_summarized(value, &summary)?;
-    // A variant with several fields is one level in the walk, but two in the encoding.
-    check_depth(&encoded.bytes)?;
-    plain_if_intact(value, encoded)
+/// Like [`decode`], but needs little stack, however deep the value is.
+pub(super) fn decode_message<T: DeserializeOwned + Send>(bytes: &[u8]) -> Result<T, String> {
+    with_stack_for(bytes, || decode(bytes))
 }
 
 fn summarize<T: Serialize>(value: &T) -> Result<Summary, ValueError> {
@@ -201,11 +197,12 @@ fn summarize<T: Serialize>(value: &T) -> Result<Summary, ValueError> {
 /// What members compare about a state. It is part of format 4.
 ///
 /// Its low half is the same for equal states, whatever the order in their maps and sets. Its high half ignores the order in lists too.
+/// So one comparison in 65,536 misses a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StateDigest(pub(super) u32);
 
 impl StateDigest {
-    /// Fails if the type cannot read this state. Correcting that changes its digest, so the first corrected member would be outvoted.
+    /// A state that its type cannot read has no digest. Otherwise the uncorrected members would outvote the first corrected one.
     pub(super) fn of<T: Serialize + DeserializeOwned>(state: &T) -> Result<Self, ValueError> {
         let encoded = encode_compatibly(state)?;
         let exact = encoded.digests.comparison;
@@ -286,8 +283,10 @@ pub(super) fn needs_format_4(bytes: &[u8]) -> Option<String> {
     if !has_nested_options(bytes) {
         return None;
     }
-    let (tree, _) = parse(bytes)?;
-    nested_options::refuse(&tree).err().map(|error| error.to_string())
+    with_stack_for(bytes, || {
+        let (tree, _) = parse(bytes)?;
+        nested_options::refuse(&tree).err().map(|error| error.to_string())
+    })
 }
 
 /// Why bytes are not completely a value of some type.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::changes::Changes;
-use super::encoding::{decode, encode_message};
+use super::encoding::{decode_message, encode_message};
 use super::healing::Healing;
 use super::keys::KeyError;
 use super::metrics::Metrics;
@@ -17,6 +17,7 @@ use super::recovery::Recovery;
 use super::versions::Versions;
 use super::wire::Reply;
 use super::{Machine, backup, members};
+use crate::blocking::on_large_stack;
 use crate::clock::unix_ms;
 use crate::core::{LogId, NodeId, Reason, RequestError};
 use crate::node::{Environment, RaftHandle, StartError, StopReason};
@@ -153,8 +154,8 @@ impl<M: Machine> Node<M> {
     /// not arrive as it was sent, or the cluster is still at a [version](Machine::VERSION) that does not understand it.
     /// [`Unknown`](RequestError::Unknown): it may have been applied, or may still be. Read the state to find out.
     pub async fn call(&self, command: M::Command) -> Result<M::Response, RequestError> {
-        let response = self.raw.call_checked(encode_message(&command).map_err(Reason::from)).await?;
-        decode(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
+        let response = self.raw.call_checked(encode_message(command).map_err(Reason::from)).await?;
+        decode_message(&response).map_err(|error| RequestError::Unknown(Reason::Encoding(error)))
     }
 
     /// Applies a command once for each idempotency key, so that your own clients can repeat a request whose outcome they do not know.
@@ -188,8 +189,8 @@ impl<M: Machine> Node<M> {
     /// See [`KeyError`]. While a member runs a release before 0.4.0, the call is not done, with [`Reason::Encoding`].
     pub async fn call_with_key(&self, key: &str, command: M::Command) -> Result<M::Response, KeyError> {
         let response =
-            self.raw.call_checked_with_key(key, encode_message(&command).map_err(Reason::from)).await?;
-        decode(&response).map_err(KeyError::NoResponse)
+            self.raw.call_checked_with_key(key, encode_message(command).map_err(Reason::from)).await?;
+        decode_message(&response).map_err(KeyError::NoResponse)
     }
 
     /// Reads the state. The result contains every command that had succeeded before this call, on any member
@@ -307,11 +308,9 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// The file is damaged or of another type, the directory is not empty, or a disk failed.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> io::Result<LogId> {
-        backup::restore_on_large_stack(
-            Versions::of::<M>(),
-            backup.as_ref().to_owned(),
-            dir.as_ref().to_owned(),
-        )
+        let backup = backup.as_ref();
+        let dir = dir.as_ref();
+        on_large_stack(|| backup::restore(&Environment::real().disk, &Versions::of::<M>(), backup, dir, None))
     }
 
     /// Prepares to recover a cluster that has lost its majority for good, from the data of this member, which must not run. Changes nothing

@@ -13,6 +13,8 @@ use crate::core::Index;
 pub(super) struct Comparison {
     /// The newest sample, and the entry at which it was taken.
     sample: Mutex<Option<(Index, Sample)>>,
+    /// How long this member took for its last digest.
+    digest_time: Mutex<Duration>,
     /// Whether the last comparison that this member has led found a difference.
     pub(super) states_differ: AtomicBool,
 }
@@ -20,16 +22,17 @@ pub(super) struct Comparison {
 pub(super) enum Sample {
     /// A clone, until the leader asks for its digest.
     State(Instance),
-    Digest {
-        /// `None` if the type cannot read its state. A snapshot reports that.
-        digest: Option<StateDigest>,
-        took: Duration,
-    },
+    /// `None` if the type cannot read its state. A snapshot reports that.
+    Digest(Option<StateDigest>),
 }
 
 impl Comparison {
     pub(super) fn sample(&self) -> MutexGuard<'_, Option<(Index, Sample)>> {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn digest_time(&self) -> MutexGuard<'_, Duration> {
+        self.digest_time.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn take_sample(&self, index: Index, state: &Instance) {
@@ -41,7 +44,7 @@ impl Comparison {
 
     /// Whether this member's sample at `index` is surely another state than that of the quorum.
     pub(super) fn differs(&self, index: Index, of_quorum: StateDigest) -> bool {
-        let Some((at, Sample::Digest { digest: Some(digest), .. })) = *self.sample() else { return false };
+        let Some((at, Sample::Digest(Some(digest)))) = *self.sample() else { return false };
         at == index && digest.differs_beyond_order(of_quorum)
     }
 }

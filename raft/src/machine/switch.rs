@@ -61,8 +61,8 @@ async fn try_switch(calls: &Arc<Calls>, from: u32) -> Result<(), String> {
     if !obstacles.is_empty() && !crate::mutant!("machine-switch-early") {
         return Err(obstacles.join("; "));
     }
-    // Begin format 4 first, because the new version may read the calendar. If a member runs that version on an old release, the
-    // version cannot use the calendar, so do not wait.
+    // Begin format 4 first, because the new version may read the calendar. A program that builds with an old release cannot do
+    // that, so its switch need not wait for format 4.
     match format::try_raise(calls).await {
         Ok(()) | Err(Obstacle::OldRelease(_)) => {}
         Err(obstacle) => return Err(obstacle.to_string()),

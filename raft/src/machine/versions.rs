@@ -13,9 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoding::{
-    Digests, Misfit, StateDigest, UnknownFields, ValueError, check_depth, decode, decode_whole, difference,
-    digest_encoded, encode_compatibly, encode_extended, encode_intact, encode_message, encode_plain,
-    encode_shallow, parse,
+    Digests, Misfit, StateDigest, UnknownFields, ValueError, decode, decode_whole, difference,
+    digest_encoded, encode_compatibly, encode_extended, encode_intact, encode_plain, parse, with_stack_for,
 };
 use super::keys::KeyLimits;
 use super::wire::FORMAT_4;
@@ -41,7 +40,7 @@ impl<M: Machine> Previous<M> {
         const { assert!(Old::VERSION < M::VERSION, "`VERSION` must be higher than that of the previous type") };
         let conversion = Conversion {
             state: Box::new(move |old| Instance(Box::new(state(old.into_machine())))),
-            response: Box::new(move |old| Ok(encode_message(&response(decode(old)?))?)),
+            response: Box::new(move |old| Ok(encode_intact(&response(decode(old)?))?)),
         };
         Self { versions: Versions::of::<Old>(), conversion, next: PhantomData }
     }
@@ -92,15 +91,32 @@ impl Version {
     /// # Errors
     /// This version does not understand all of it.
     pub fn read_command(&self, command: &[u8]) -> Result<Vec<u8>, Misfit> {
-        check_depth(command).map_err(|error| Misfit::Unreadable(error.into()))?;
-        (self.reencode_command)(command, UnknownFields::Refuse)
+        with_stack_for(command, || (self.reencode_command)(command, UnknownFields::Refuse))
     }
 
-    /// A number that is the same for equal commands of this version, whatever the order in their lists.
+    /// A number that stands for a command of this version. Its high half ignores the order in lists.
     pub(super) fn fingerprint(&self, command: &[u8]) -> Result<u64, ValueError> {
-        Ok((self.digest_command)(command)?.lenient)
+        let digests = with_stack_for(command, || (self.digest_command)(command))?;
+        Ok((digests.lenient & HIGH_HALF) | (digests.comparison & !HIGH_HALF))
+    }
+
+    /// Whether `command` is the one with the fingerprint `first`.
+    ///
+    /// A type may serialize a `HashMap` as a list, whose order then means nothing. Such a command shows other orders if it is decoded
+    /// again and again.
+    pub(super) fn is_repetition(&self, command: &[u8], first: u64) -> bool {
+        let Ok(own) = self.fingerprint(command) else { return false };
+        if own & HIGH_HALF != first & HIGH_HALF {
+            return false;
+        }
+        own == first || (0..DECODINGS_MAX).any(|_| self.fingerprint(command).is_ok_and(|again| again != own))
     }
 }
+
+const HIGH_HALF: u64 = u64::MAX << 32;
+
+/// A hash map with two entries shows the same order so many times in a row once in a billion tries.
+const DECODINGS_MAX: u32 = 30;
 
 /// All versions that a program can run.
 pub struct Versions {
@@ -201,10 +217,11 @@ impl Versions {
     /// # Errors
     /// It cannot be decoded or encoded.
     pub fn upgrade_response(&self, from: u32, response: &[u8]) -> Result<Vec<u8>, String> {
-        // Before format 4, the state passes every response on.
-        check_depth(response).map_err(|error| unreturnable(&error))?;
-        let mut conversions = self.conversions(from, self.newest.number);
-        conversions.try_fold(response.to_vec(), |response, conversion| (conversion.response)(&response))
+        let mut response = response.to_vec();
+        for conversion in self.conversions(from, self.newest.number) {
+            response = with_stack_for(&response, || (conversion.response)(&response))?;
+        }
+        Ok(response)
     }
 
     /// Translates a command of the newest version for version `to`. Nothing is lost if the result reads as the same command
@@ -213,6 +230,10 @@ impl Versions {
     /// # Errors
     /// That version would not understand all of it.
     pub(super) fn downgrade_command(&self, command: &[u8], to: u32) -> Result<Vec<u8>, String> {
+        with_stack_for(command, || self.translate_command(command, to))
+    }
+
+    fn translate_command(&self, command: &[u8], to: u32) -> Result<Vec<u8>, String> {
         let read = |version: &Version, command: &[u8]| {
             (version.reencode_command)(command, UnknownFields::Warn).map_err(|error| error.to_string())
         };
@@ -268,7 +289,7 @@ impl Response {
         if format < FORMAT_4 {
             return Ok(Self { bytes: encode_plain(response), digest: None });
         }
-        let encoded = encode_shallow(response)?;
+        let encoded = encode_compatibly(response)?;
         let digest = Some(encoded.digests.lenient);
         // Every member checks this, because each may have to answer a repetition of the call.
         Ok(Self { bytes: encoded.intact(response), digest })
@@ -473,6 +494,37 @@ mod tests {
         assert_eq!(digest(&Note { tags: vec![1, 2] }), digest(&Note { tags: vec![2, 1] }));
         assert_ne!(digest(&Note { tags: vec![1, 2] }), digest(&Note { tags: vec![1, 3] }));
         assert_ne!(digest(&Note { tags: vec![0] }), digest(&Note { tags: Vec::new() }));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_types, reason = "a user's type may have hash sets")]
+    fn the_order_in_a_command_counts_unless_its_type_has_none() {
+        #[derive(Clone, Serialize, Deserialize)]
+        #[serde(into = "Vec<u8>")]
+        struct Listed(std::collections::HashSet<u8>);
+
+        impl From<Listed> for Vec<u8> {
+            fn from(set: Listed) -> Self {
+                Self::from_iter(set.0)
+            }
+        }
+
+        fn repeats<T: Serialize + DeserializeOwned>(first: &[u8], second: &[u8]) -> bool {
+            let version = Version {
+                number: 1,
+                initial: || unreachable!(),
+                load: |_, _| unreachable!(),
+                reencode_command: |_, _| unreachable!(),
+                digest_command: digest_encoded::<T>,
+                conversion: None,
+            };
+            let [first, second] = [first, second].map(|list| encode_plain(&list.to_vec()).unwrap());
+            version.is_repetition(&second, version.fingerprint(&first).unwrap())
+        }
+        assert!(repeats::<Vec<u8>>(&[1, 2], &[1, 2]));
+        assert!(!repeats::<Vec<u8>>(&[1, 2], &[2, 1]));
+        assert!((0..20).all(|_| repeats::<Listed>(&[1, 2], &[1, 2])));
+        assert!(!repeats::<Listed>(&[1, 2], &[1, 3]));
     }
 
     #[test]

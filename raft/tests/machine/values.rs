@@ -35,6 +35,9 @@ enum Untagged {
     Patch {
         name: Option<Option<String>>,
     },
+    Names(Vec<String>),
+    /// If it is empty, it is read as `Names`.
+    Ids(Vec<u64>),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,7 +98,7 @@ impl Draw {
 
     fn leaf(&mut self) -> Shape {
         let (bits, text) = (self.bits(), "é".repeat(self.below(3) as usize * 20));
-        match self.below(10) {
+        match self.below(11) {
             0 => Shape::UnitVariant,
             1 => Shape::Signed(bits as i8, bits as i16, bits as i32, bits),
             2 => Shape::Unsigned(bits as u8, bits as u16, bits as u32, bits as u64),
@@ -111,6 +114,7 @@ impl Draw {
             6 => Shape::Set((0..4).map(|number| self.nested(number)).collect()),
             7 => Shape::Untagged(Untagged::Large(self.below(512))),
             8 => Shape::Untagged(Untagged::Patch { name: self.nested(text) }),
+            9 => Shape::Untagged(Untagged::Ids(vec![7; self.below(2) as usize * 2])),
             _ => Shape::Flat(Flat { rest: [("a".to_owned(), self.nested(true))].into(), tag: text }),
         }
     }
@@ -136,6 +140,7 @@ impl Shape {
         match self {
             Self::Wide(..) => is_buffered,
             Self::Untagged(Untagged::Large(number)) => *number < 256,
+            Self::Untagged(Untagged::Ids(ids)) => ids.is_empty(),
             Self::Flat(flat) => flat.tag.is_empty(),
             Self::Options(Some(Some(Some(inner)))) => inner.is_lossy(is_buffered),
             Self::Tagged(Tagged::Inner { inner: Some(Some(inner)) }) => inner.is_lossy(true),
@@ -162,6 +167,15 @@ enum Command {
 /// A value with this many levels around its innermost one.
 fn chain(levels: u32) -> Shape {
     (0..levels).fold(Shape::UnitVariant, |inner, _| Shape::Options(Some(Some(Some(Box::new(inner))))))
+}
+
+fn length_of_chain(mut shape: &Shape) -> u32 {
+    let mut levels = 0;
+    while let Shape::Options(Some(Some(Some(inner)))) = shape {
+        shape = inner;
+        levels += 1;
+    }
+    levels
 }
 
 /// Keeps each value, and answers with it.
@@ -296,24 +310,24 @@ async fn follower_and_leader(cluster: &Cluster) -> [Node<Shelf<1>>; 2] {
 
 // The thread of a test has as much stack as a worker of tokio.
 #[tokio::test]
-async fn a_deeply_nested_value_is_refused_and_overflows_no_stack() {
+async fn a_deeply_nested_value_overflows_no_stack() {
     let cluster = Cluster::of::<2>();
     let [node, _leader] = follower_and_leader(&cluster).await;
     let mut changes = node.changes();
     changes.next().await;
-    assert_eq!(node.call(Command::Keep(chain(127))).await, Ok(chain(127)));
-    for levels in [128, 2_000] {
-        let refusal = node.call(Command::Keep(chain(levels))).await.unwrap_err().to_string();
-        assert!(refusal.starts_with("not done") && refusal.contains("more than 128 levels"), "{refusal}");
+    for levels in [63, 64, 4_000] {
+        let response = node.call_with_key(&levels.to_string(), Command::Keep(chain(levels))).await.unwrap();
+        assert_eq!(length_of_chain(&response), levels);
+        assert!(matches!(changes.next().await, Some(raft::machine::Change::Command { .. })));
     }
-    let error = node.call_with_key("key", Command::KeepChain(4_000)).await.unwrap_err().to_string();
-    assert!(error.contains("was applied") && error.contains("more than 128 levels"), "{error}");
-    changes.next().await;
+    let refusal = node.call(Command::Keep(chain(5_000))).await.map(drop).unwrap_err().to_string();
+    assert!(refusal.starts_with("not done") && refusal.contains("more than 4096 levels"), "{refusal}");
 
     let backup = cluster.dir.path().join("backup");
     node.backup(&backup).await.unwrap();
     Node::<Shelf<1>>::restore(&backup, cluster.dir.path().join("restored")).unwrap();
-    node.call(Command::KeepChain(20_000)).await.unwrap_err();
+    let error = node.call(Command::KeepChain(20_000)).await.map(drop).unwrap_err().to_string();
+    assert!(error.contains("was applied"), "{error}");
     let refusal = node.backup(&backup).await.unwrap_err().to_string();
     assert!(refusal.contains("more than 4096 levels") && refusal.len() < 1_000, "{refusal}");
     assert_eq!(node.call(Command::Keep(Shape::UnitVariant)).await, Ok(Shape::UnitVariant));

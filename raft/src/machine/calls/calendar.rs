@@ -1,7 +1,7 @@
 //! The calendar time with which the leader stamps its entries.
 //!
 //! The calendar of the state never goes back. So a single entry from a leader in the wrong year would stop it for years. Therefore the
-//! leader asks the voters for their clocks before its first entry, and again whenever its own clock has been set:
+//! leader asks the voters for their clocks before its first entry, whenever its own clock has been set, and after a minute:
 //!
 //! - If a quorum is near the leader's clock, it uses that clock.
 //! - Otherwise it uses the latest time that a quorum has reached, and asks again after a while.
@@ -31,6 +31,8 @@ const STEP_MS_MAX: u64 = 1_000;
 const STRAGGLER_WAIT: Duration = Duration::from_millis(250);
 /// How long the leader uses another time than its own before it asks again.
 const CORRECTION_MS_MAX: u64 = 10_000;
+/// The same for its own time. A clock that drifts or is slewed takes the monotonic clock with it, so it shows no step.
+const CONFIRMATION_MS_MAX: u64 = 60_000;
 
 /// What a leader knows about the clocks of the voters.
 #[derive(Default)]
@@ -80,8 +82,9 @@ fn known_ms(calls: &Calls) -> Option<u64> {
     let reading = (*calls.calendar.last())?;
     let elapsed_ms = elapsed_ms(calls, reading.asked_at);
     let was_set = own_ms(calls).abs_diff(reading.own_ms.saturating_add(elapsed_ms)) > STEP_MS_MAX;
-    let is_old_correction = reading.agreed_ms != reading.own_ms && elapsed_ms > CORRECTION_MS_MAX;
-    if reading.term != calls.term() || was_set || is_old_correction {
+    let age_ms_max =
+        if reading.agreed_ms == reading.own_ms { CONFIRMATION_MS_MAX } else { CORRECTION_MS_MAX };
+    if reading.term != calls.term() || was_set || elapsed_ms > age_ms_max {
         return None;
     }
     Some(reading.agreed_ms.saturating_add(elapsed_ms))

@@ -31,13 +31,30 @@ use crate::machine::wire::{Content, Request};
 const COMPARISON_PAUSE: Duration = Duration::from_secs(10);
 /// For a large state, the pause is this many times as long as computing its digest.
 const PAUSE_PER_DIGEST: u32 = 50;
+/// For a large state, the leader waits this many times as long for the others as for its own last digest.
+const PATIENCE_PER_DIGEST: u32 = 4;
 
 fn pause(comparison: &Comparison) -> Duration {
-    let least = crate::drawn!(COMPARISON_PAUSE, 300);
-    match *comparison.sample() {
-        Some((_, Sample::Digest { took, .. })) => least.max(took.saturating_mul(PAUSE_PER_DIGEST)),
-        _ => least,
+    crate::drawn!(COMPARISON_PAUSE, 300).max(comparison.digest_time().saturating_mul(PAUSE_PER_DIGEST))
+}
+
+/// Asks all members for their digests at `index`. `None` if this member's own took longer than it has waited. The next survey waits longer then.
+async fn survey_digests(calls: &Arc<Calls>, index: Index) -> Option<Survey> {
+    let comparison = &calls.shared.comparison;
+    let patience = calls.timeout.max(comparison.digest_time().saturating_mul(PATIENCE_PER_DIGEST));
+    let digests = survey(calls, patience, move || Request::Digest(index)).await;
+    // The worker has taken the clone, and not yet put its digest there.
+    let is_computing = comparison.sample().is_none();
+    if is_computing {
+        run_on(calls.digest_worker(), || ()).await;
+        let took = *comparison.digest_time();
+        tracing::warn!(
+            ?took,
+            "the states were not compared, because a digest takes long; the next comparison waits for that"
+        );
+        return None;
     }
+    Some(digests)
 }
 
 /// The digest of this member's sample at `index`; `None` if it has no such sample.
@@ -56,8 +73,8 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<StateDigest> {
         }
         let began = clock.now();
         let digest = state.digest().ok();
-        let took = clock.now().since(began);
-        shared.comparison.sample().get_or_insert((index, Sample::Digest { digest, took }));
+        *shared.comparison.digest_time() = clock.now().since(began);
+        shared.comparison.sample().get_or_insert((index, Sample::Digest(digest)));
         digest
     };
     run_on(calls.digest_worker(), compute).await?
@@ -67,25 +84,25 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<StateDigest> {
 pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
     let comparison = &calls.shared.comparison;
     // The hash of all responses changes with each command. A new cluster has 0, and nothing to compare.
-    let mut responses_at_last_agreement = 0;
+    let mut hash_at_last_agreement = 0;
     // Those that have missed that comparison.
     let mut missing = Vec::new();
     loop {
         sleep(&*calls.clock, pause(comparison)).await;
-        let responses = calls.shared.live().state.hash;
-        if responses == responses_at_last_agreement && !is_any_back(calls, &missing).await {
+        let response_hash = calls.shared.live().state.hash;
+        if response_hash == hash_at_last_agreement && !is_any_back(calls, &missing).await {
             continue;
         }
         if calls.append(Content::Sample).await.is_err() {
             continue;
         }
         let Some(index) = comparison.sample().as_ref().map(|(index, _)| *index) else { continue };
-        let digests = survey(calls, calls.timeout, move || Request::Digest(index)).await;
+        let Some(digests) = survey_digests(calls, index).await else { continue };
         let finding = judge(&digests, &calls.raft.membership().borrow().configuration);
         comparison.states_differ.store(finding != Finding::NoDifference, Ordering::Relaxed);
         match finding {
             Finding::NoDifference => {
-                responses_at_last_agreement = responses;
+                hash_at_last_agreement = response_hash;
                 missing.clear();
                 // If the type cannot read its state, nobody has a digest, and asking again does not help.
                 let is_comparable = digests.values().any(Option::is_some);

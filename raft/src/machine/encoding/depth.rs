@@ -1,19 +1,25 @@
-//! Limits how deeply commands and responses are nested.
+//! Gives deeply nested commands and responses the stack that they need.
 //!
 //! serde needs stack for each level, several KiB in an unoptimised build, and a stack overflow aborts the process. A state is decoded
 //! on the node's own threads, which have large stacks. But commands and responses are also decoded in tasks of tokio, which have 2 MiB.
+//! Deep ones are rare, so such a task simply waits for another thread.
 
-use super::ValueError;
 use super::nested_options::PREFIX;
+use crate::blocking::on_large_stack;
 
-/// The most arrays and maps around a part of a command or response. `serde_json` has the same default.
-pub(super) const MESSAGE_DEPTH_MAX: u16 = 128;
+/// A value with at most so many levels fits on any stack.
+pub(super) const SHALLOW_DEPTH_MAX: u16 = 64;
 
-/// Refuses an encoded command or response that is nested too deeply. Does not recurse. Damage is left to the decoder.
-pub(in crate::machine) fn check_depth(bytes: &[u8]) -> Result<(), ValueError> {
+/// Runs a `job` that decodes these bytes.
+pub(in crate::machine) fn with_stack_for<T: Send>(bytes: &[u8], job: impl FnOnce() -> T + Send) -> T {
+    if is_deep(bytes) { on_large_stack(job) } else { job() }
+}
+
+/// Counts the arrays and maps around each part, without recursion. Damage is left to the decoder.
+fn is_deep(bytes: &[u8]) -> bool {
     // Each level takes a byte.
-    if bytes.len() <= MESSAGE_DEPTH_MAX.into() {
-        return Ok(());
+    if bytes.len() <= SHALLOW_DEPTH_MAX.into() {
+        return false;
     }
     let mut rest = bytes.strip_prefix(&[PREFIX]).unwrap_or(bytes);
     // For each open array or map, how many of its parts have not begun.
@@ -25,8 +31,8 @@ pub(in crate::machine) fn check_depth(bytes: &[u8]) -> Result<(), ValueError> {
         if parts > 0 {
             open.push(parts);
         }
-        if open.len() > MESSAGE_DEPTH_MAX.into() {
-            return Err(ValueError::TooDeep);
+        if open.len() > SHALLOW_DEPTH_MAX.into() {
+            return true;
         }
         while open.last() == Some(&0) {
             open.pop();
@@ -35,7 +41,7 @@ pub(in crate::machine) fn check_depth(bytes: &[u8]) -> Result<(), ValueError> {
             break;
         }
     }
-    Ok(())
+    false
 }
 
 /// Skips a MessagePack value without parts, or the header of an array or map. Returns how many elements, keys and values follow.
@@ -90,12 +96,12 @@ mod tests {
             before.push(Value::from((length as i64).pow(2)));
             before.push(Value::from(-(length as i64).pow(2)));
         }
-        for levels in [127, 128] {
+        for levels in [63, 64] {
             let mut bytes = vec![0x92];
             rmpv::encode::write_value(&mut bytes, &Value::Array(before.clone())).unwrap();
             bytes.extend(vec![0x91; levels]);
             bytes.push(0xc0);
-            assert_eq!(check_depth(&bytes).is_ok(), levels == 127);
+            assert_eq!(is_deep(&bytes), levels == 64);
         }
     }
 }

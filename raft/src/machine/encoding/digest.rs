@@ -25,8 +25,7 @@ pub(in crate::machine) struct Digests {
     pub(super) round_trip: u64,
     /// Is the same on two members, whose programs may name their types differently. It is part of format 4.
     pub(in crate::machine) comparison: u64,
-    /// Like `comparison`, for responses and the commands of idempotency keys, where a false difference stops a member or fails a
-    /// repetition. It is part of format 4, and ignores two more things:
+    /// Like `comparison`, for responses, where a false difference stops a member. It is part of format 4, and ignores two more things:
     ///
     /// - The order in lists, because a `HashMap` may be serialized as one.
     /// - Empty fields of structs. A response with `skip_serializing_if` cannot be read back, and the first member whose program is
@@ -163,7 +162,7 @@ fn is_list(collection: &str) -> bool {
     let Some(element) = BEGINNINGS.iter().find_map(|beginning| collection.strip_prefix(beginning)) else {
         return false;
     };
-    // In a flattened or internally tagged enum, serde copies each sequence into a list of its own, also a set.
+    // In the tuple and struct variants of a flattened enum, serde copies each sequence into a list of its own, also a set.
     let is_buffer_of_serde =
         element.starts_with("serde::") && !crate::mutant!("machine-buffered-set-is-list");
     !is_buffer_of_serde
@@ -380,6 +379,18 @@ impl<'a> Serializer for &'a mut Walk {
         let mut parts = self.sequence(order);
         for item in items {
             parts.element(&item)?;
+        }
+        // Only its type tells an empty collection from that of another variant of an untagged enum.
+        Ok(parts.finish().with_type(of_name(type_name::<I>())))
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Result<Digests, PathError> {
+        let mut parts = self.parts(Kind::Map, type_name::<I>(), None);
+        for (key, value) in entries {
+            ser::SerializeMap::serialize_entry(&mut parts, &key, &value)?;
         }
         Ok(parts.finish())
     }

@@ -34,7 +34,8 @@ pub(super) async fn call(
         let reply = match calls.deliver(|| Request::AppendKeyed(call), sent).await? {
             Reply::Done(reply) => postcard::from_bytes(&reply),
             Reply::BadResponse(why) => return Ok(Err(KeyError::NoResponse(why))),
-            // The state has another version. It would know the key of an earlier attempt, and versions only rise.
+            // The state has another version. No earlier attempt was applied, or the state would have answered with its key. None can be
+            // applied later, because the version never goes back.
             Reply::Nothing => {
                 sent.store(false, Ordering::Relaxed);
                 calls.catch_up().await?;
@@ -62,16 +63,14 @@ fn response(
     call: &KeyedCall<'_>,
     first: FirstCall,
 ) -> Result<Vec<u8>, KeyError> {
-    let fingerprint = if first.version == call.version {
-        Some(call.fingerprint)
+    let version = versions.get(first.version).map_err(KeyError::NoResponse)?;
+    let is_same = if first.version == call.version {
+        call.fingerprint == first.fingerprint || version.is_repetition(call.command, first.fingerprint)
     } else {
-        let earlier = versions.get(first.version).map_err(KeyError::NoResponse)?;
-        match versions.downgrade_command(command, first.version) {
-            Ok(old) => earlier.fingerprint(&old).ok(),
-            Err(_) => None,
-        }
+        let old = versions.downgrade_command(command, first.version);
+        old.is_ok_and(|old| version.is_repetition(&old, first.fingerprint))
     };
-    if fingerprint != Some(first.fingerprint) && !crate::mutant!("machine-key-reused") {
+    if !is_same && !crate::mutant!("machine-key-reused") {
         // Two programs can build different commands from one request, and the state keeps too little to translate the first one.
         if first.version != call.version {
             return Err(KeyError::OtherVersion { version: first.version });

@@ -22,6 +22,10 @@ const SMALL_GROWTH_MAX: u64 = 8;
 const SAVED_BYTES_MIN: u64 = 16 << 20;
 /// The pause after a snapshot that would have been damaged, in which the state machine can repair its store.
 const REPAIR_TICKS: u32 = 100;
+/// A user's state can stay unreadable for days, and each attempt encodes all of it. So after this many in a row, the pause grows by its
+/// first length, and the error is logged again.
+const ATTEMPTS_PER_STEP: u32 = 20;
+const REPAIR_TICKS_MAX: u32 = 60 * REPAIR_TICKS;
 
 /// The size of the log at one moment.
 #[derive(Clone, Copy, Default)]
@@ -132,6 +136,8 @@ pub(crate) struct Snapshots {
     is_missing: bool,
     /// If the last snapshot would have been damaged: the ticks until the next one may begin.
     repair_ticks: Option<u32>,
+    /// How many in a row would have been damaged before that one.
+    earlier_attempts: u32,
     /// Bytes of log applied since the newest snapshot was started. Larger at first, if [`staggered`](Self::staggered).
     log_bytes: u64,
     /// Bytes of log that the newest snapshot does not contain.
@@ -168,6 +174,7 @@ impl Snapshots {
             has_renewed_links: false,
             is_missing: false,
             repair_ticks: None,
+            earlier_attempts: 0,
             log_bytes: 0,
             unsaved_bytes: 0,
             next_bytes: None,
@@ -461,11 +468,15 @@ impl Snapshots {
     pub(crate) fn would_be_damaged(&mut self, why: &str) {
         crate::sometimes!("snapshot/damaged-not-committed");
         self.taking = None;
-        if self.repair_ticks.replace(REPAIR_TICKS).is_none() {
-            return tracing::error!(
-                why,
-                "no snapshot is written while it would be unreadable; the log is kept"
-            );
+        let is_first = self.repair_ticks.is_none();
+        self.earlier_attempts = if is_first { 0 } else { self.earlier_attempts.saturating_add(1) };
+        let steps = 1 + self.earlier_attempts / ATTEMPTS_PER_STEP;
+        self.repair_ticks = Some(REPAIR_TICKS.saturating_mul(steps).min(REPAIR_TICKS_MAX));
+        if self.earlier_attempts.is_multiple_of(ATTEMPTS_PER_STEP) {
+            tracing::error!(why, "no snapshot is written while it would be unreadable; the log is kept");
+        }
+        if is_first {
+            return;
         }
         for (_, waiter) in self.wanted.drain(..) {
             let _ = waiter
@@ -476,6 +487,8 @@ impl Snapshots {
     /// A client wants a file that reaches at least to `at_least`, which is applied here. Returns whether a snapshot
     /// must be written for it.
     pub(crate) fn wanted(&mut self, at_least: Index, waiter: SnapshotWaiter, space: &SpaceWatch) -> bool {
+        // A client does not wait for a pause that has grown.
+        self.repair_ticks = self.repair_ticks.map(|ticks| ticks.min(REPAIR_TICKS));
         match self.dir.newest().filter(|file| file.meta.last.index >= at_least) {
             Some(file) => {
                 // Fails only if the client has gone away, as below.

@@ -34,8 +34,9 @@ const TASK_RUN_NS: u64 = SECOND;
 
 /// How often the final check is tried.
 const TRY_NS: u64 = 100 * MILLISECOND;
-/// It has failed if the state has not changed for this long and more jumps would not help, or after that long in any case.
+/// It has failed if the state has not changed for this long and more jumps would not help.
 const IDLE_NS_MAX: u64 = 60 * SECOND;
+/// After this long, it has failed in any case.
 const FINAL_NS_MAX: u64 = 600 * SECOND;
 
 pub(super) async fn check(

@@ -18,7 +18,7 @@ use crate::report::Failure;
 
 const RULE: &str = "a key stands for one command and one response";
 
-/// The faults of a run take less cluster time than this. A type with a shorter lifetime of keys gets none.
+/// The faults of a run take less cluster time than this. If `KEY_LIFETIME` is shorter, a key could expire during a run, so the run uses no keys.
 const LIFETIME_MIN: Duration = Duration::from_secs(10 * 60);
 
 /// A call with a key that has succeeded, or whose outcome is unknown.
@@ -57,7 +57,9 @@ impl Keys {
             return node.call(&command).await;
         }
         if let Some(earlier) = self.pick(side, number) {
-            let (node, invariants, other) = (node.clone(), self.invariants.clone(), command.clone());
+            let node = node.clone();
+            let invariants = self.invariants.clone();
+            let other = command.clone();
             let is_same = program.is_same_response;
             tokio::spawn(async move {
                 let result =
@@ -99,7 +101,8 @@ async fn repeat(
     other: Option<&Vec<u8>>,
     is_same_response: fn(&[u8], &[u8]) -> bool,
 ) -> Result<(), Failure> {
-    let (key, fail) = (earlier.number.to_string(), |text| Err(Failure::new(RULE, text)));
+    let key = earlier.number.to_string();
+    let fail = |text| Err(Failure::new(RULE, text));
     match node.call_with_key(&key, &earlier.command).await {
         Ok(response) if earlier.response.as_ref().is_none_or(|first| is_same_response(first, &response)) => {}
         Ok(_) => return fail(format!("a repetition of #{key} got another response")),

@@ -369,7 +369,8 @@ impl NodeObserver {
 
 impl RawObserver for NodeObserver {
     fn applied(&self, applied: &AppliedCommand, after: &Instance) {
-        let (mut known, mut applied) = (self.reference.known.lock(), applied.clone());
+        let mut known = self.reference.known.lock();
+        let mut applied = applied.clone();
         let number = match applied.is_timer {
             true => TIMER,
             false => self.reference.take_number(&known, &mut applied.command),
