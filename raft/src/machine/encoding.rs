@@ -36,6 +36,9 @@ use digest::{Summary, place_of_change, to_tree};
 use nested_options::PREFIX;
 use path::key_name;
 
+/// Most commands and responses fit into this, so their buffer never grows.
+const SMALL_VALUE_BYTES: usize = 64;
+
 /// How many names are tested for one value. Each test decodes all of it.
 const PROBES_MAX: usize = 64;
 
@@ -138,8 +141,9 @@ fn encode_summarized<T: Serialize>(value: &T, summary: &Summary) -> Result<Encod
 
 /// Encodes a value as release 0.3.0 does, which loses nested options.
 pub(super) fn encode_plain<T: Serialize>(value: &T) -> Result<Vec<u8>, ValueError> {
-    match rmp_serde::to_vec_named(value) {
-        Ok(bytes) => Ok(bytes),
+    let mut bytes = Vec::with_capacity(SMALL_VALUE_BYTES);
+    match rmp_serde::encode::write_named(&mut bytes, value) {
+        Ok(()) => Ok(bytes),
         Err(error) => Err(ValueError::unencodable(type_name::<T>(), &error)),
     }
 }

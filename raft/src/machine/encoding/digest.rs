@@ -40,6 +40,7 @@ impl Digests {
         Self { round_trip: digest, comparison: digest, lenient: digest, is_empty: false }
     }
 
+    #[inline]
     fn followed_by(self, next: Self) -> Self {
         Self {
             round_trip: mix(self.round_trip, next.round_trip),
@@ -50,6 +51,7 @@ impl Digests {
     }
 
     /// Tells this value from an equal one of another type, but only in a round trip.
+    #[inline]
     fn with_type(self, type_digest: u64) -> Self {
         Self { round_trip: mix(self.round_trip, type_digest), ..self }
     }
@@ -131,6 +133,7 @@ enum Kind {
     Map = 10,
 }
 
+#[inline]
 fn mix(digest: u64, word: u64) -> u64 {
     SplitMix64::derived(digest, word).next_u64()
 }
@@ -139,8 +142,14 @@ fn of_bytes(bytes: &[u8]) -> u64 {
     ((bytes.len() as u64) << 32) | u64::from(crc32c::crc32c(bytes))
 }
 
+/// FNV-1a. Names are constants, so the compiler computes it.
+#[inline]
 fn of_name(name: &str) -> u64 {
-    of_bytes(name.as_bytes())
+    let mut digest = 0xcbf2_9ce4_8422_2325_u64;
+    for byte in name.bytes() {
+        digest = (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    }
+    digest
 }
 
 /// Whether this type is a list of the standard library, or a reference to one.
@@ -210,6 +219,7 @@ impl Walk {
     }
 
     /// A value without parts. `word` stands for it in the digests, and `encoded` in the tree.
+    #[inline]
     fn leaf(&mut self, kind: Kind, word: u64, encoded: &ValueRef<'_>) -> Digests {
         self.somes = 0;
         if let Some(stack) = self.stack() {
@@ -219,6 +229,7 @@ impl Walk {
     }
 
     /// `bits` is the two's complement. `width` is the number of bits in its type, without the sign.
+    #[inline]
     fn integer(&mut self, bits: u128, width: u32, encoded: &ValueRef<'_>) -> Digests {
         let low = self.leaf(Kind::Integer, bits as u64, encoded);
         let digests = Digests::all(mix(low.comparison, (bits >> 64) as u64));
@@ -239,6 +250,7 @@ impl Walk {
     }
 
     /// Begins a map, a struct, a tuple or a sequence.
+    #[inline]
     fn parts(&mut self, kind: Kind, name: &str, variant: Option<&'static str>) -> Parts<'_> {
         self.somes = 0;
         let digest = mix(kind as u64, of_name(variant.unwrap_or_default()));
@@ -509,6 +521,7 @@ impl Parts<'_> {
     }
 
     /// Ends the value. On the stack of the tree, it replaces its parts.
+    #[inline]
     fn finish(self) -> Digests {
         let Some(stack) = self.walk.stack() else { return self.digests };
         let parts = stack.split_off(self.first_on_stack);
@@ -525,6 +538,7 @@ impl Parts<'_> {
 }
 
 /// Adds a part to a digest. A sum does not depend on the order.
+#[inline]
 fn combine(digest: u64, part: u64, is_ordered: bool) -> u64 {
     if is_ordered { mix(digest, part) } else { digest.wrapping_add(part) }
 }
