@@ -45,17 +45,15 @@ impl Follower {
         let keeps_mark = |view: &FollowView| {
             let may_have_cut =
                 matches!(view.state.phase, Phase::Mirroring | Phase::TookOver) || has_own_keys(view);
-            (self.setup.front.is_some() && may_have_cut).then_some(())
-        };
-        let may_meet_stale_mark = |view: &FollowView| {
-            (self.setup.front.is_some() && has_lost_track_of_source(&view.state)).then_some(())
+            let is_stale = has_lost_track_of_source(&view.state);
+            (self.setup.front.is_some() && (may_have_cut || is_stale)).then_some(is_stale)
         };
         // The old source may be left only on the machine of a follower, behind its front.
         let watches_old_source = move |view: &FollowView| {
             let may_reach_it = view.leads.is_some() || self.setup.front.is_some();
             (has_left(view) && may_reach_it).then_some(view.leads)
         };
-        let jobs: [BoxFuture<'_, Infallible>; 16] = [
+        let jobs: [BoxFuture<'_, Infallible>; 15] = [
             Box::pin(self.forget_earlier_terms()),
             Box::pin(self.inform_front()),
             Box::pin(self.outlast_switches()),
@@ -66,12 +64,11 @@ impl Follower {
             Box::pin(self.job(hashes::JOB, leads(is_linked), || self.compare())),
             Box::pin(self.job("hand over", leads(is_linked), || self.hand_over())),
             Box::pin(self.job("take over", needs_other_leader, || self.replace_idle_leader())),
-            Box::pin(self.job("mark", keeps_mark, || self.keep_source_marked())),
+            Box::pin(self.job("mark", keeps_mark, || self.keep_mark_right())),
             Box::pin(self.job(old_source::JOB, watches_old_source, || self.watch_old_source())),
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),
             Box::pin(self.job(leases::JOB, hides_source, || self.keep_alive())),
             Box::pin(self.job("call off", may_be_orphan, || self.call_off_orphan())),
-            Box::pin(self.job("stale mark", may_meet_stale_mark, || self.revoke_stale_marks())),
         ];
         futures_util::future::select_all(jobs).await.0
     }

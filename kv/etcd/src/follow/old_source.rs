@@ -18,11 +18,20 @@ const PAUSE: Duration = Duration::from_secs(2);
 const REPORTED_FOR: Duration = Duration::from_secs(60);
 
 impl Follower {
+    /// The source must have a mark exactly while it is outdated.
+    pub(super) async fn keep_mark_right(&self) -> Result<(), Problem> {
+        if has_lost_track_of_source(&self.view().state) {
+            self.revoke_stale_marks().await
+        } else {
+            self.keep_source_marked().await
+        }
+    }
+
     /// Makes each front that starts hold its clients, even if its member has lost its data.
     ///
     /// A restore can give the source another id, and leave only one of its machines. It is as outdated as before, and a front without
     /// a member knows no id. So each member marks whatever store stands behind its own front.
-    pub(super) async fn keep_source_marked(&self) -> Result<(), Problem> {
+    async fn keep_source_marked(&self) -> Result<(), Problem> {
         let cluster = if raft::mutant!("new-source-unmarked") { self.view().state.source } else { 0 };
         loop {
             let behind_front = self.setup.source.session_at(0, cluster).await;
@@ -41,7 +50,7 @@ impl Follower {
 
     /// After `cut back`, a restore of the source can bring back the mark of that cut. This cluster cannot follow any more, and the source
     /// takes the writes. A front that starts would hold its clients for ever, so each member revokes that mark behind its own front.
-    pub(super) async fn revoke_stale_marks(&self) -> Result<(), Problem> {
+    async fn revoke_stale_marks(&self) -> Result<(), Problem> {
         let turn = self.view().state.turn;
         while !raft::mutant!("stale-mark-holds") {
             // A source that is gone for good is no problem.
