@@ -5,6 +5,7 @@ use std::ops::Range;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::raftkvpb::switch_request::Action;
 use etcd::proto::raftkvpb::switch_response::Outcome;
+use kv::backup::REVISION_BUMP;
 
 use super::clients::{put, revision};
 use super::sites::{ALL, NEW, OLD, name};
@@ -16,6 +17,12 @@ const HOLDS: &str = "a front that has missed a forced promotion stops at the mar
 const REPORTED: &str = "the writes that a forced promotion leaves in the source are reported";
 const OPENS: &str = "one of two empty sites can be promoted";
 
+/// The last revision of the source that a plan promises to keep.
+fn stated_revision(plan: &str) -> Option<u64> {
+    let (_, rest) = plan.split_once("up to revision ")?;
+    rest.split(';').next()?.parse().ok()
+}
+
 impl Operator {
     /// The site that takes writes is cut off, takes some more, and is lost. The copy may lose its majority too.
     pub(super) async fn lose_site(&mut self) -> Result<(), Failure> {
@@ -24,7 +31,7 @@ impl Operator {
         copy.clone().for_each(|one| source.clone().for_each(|other| self.sites.network.cut(other, one)));
         self.write_and_compact(source.clone()).await;
         source.for_each(|host| self.sites.stop(host));
-        let mut promise = format!("up to revision {kept};");
+        let mut is_recovered = false;
         if let Some(survivor) = self.sites.leader(copy.clone()).filter(|_| self.random().chance(400)) {
             std::mem::replace(&mut copy, survivor..survivor + 1).for_each(|host| self.sites.stop(host));
             let recovered = self.sites.recover(survivor, self.client.random.next_u64());
@@ -36,7 +43,7 @@ impl Operator {
                     "a copy takes writes after a recovery, without a promotion",
                 ));
             }
-            promise = "all that it had not copied".to_owned();
+            is_recovered = true;
         }
         let plan = self
             .until(FORCED, async |this| {
@@ -56,7 +63,14 @@ impl Operator {
             })
             .await?;
         let (first, newest) = (revision(written.header), self.client.ledger.lock().newest);
-        if first <= newest.max(kept.cast_signed() + 1) || !plan.contains(&promise) {
+        // A revision may have been under way to the copy when it was cut off. The jump shows whether it really has the stated one.
+        let is_true = |stated: u64| stated >= kept && first > (stated + REVISION_BUMP).cast_signed();
+        let is_plan_true = if is_recovered {
+            plan.contains("all that it had not copied")
+        } else {
+            stated_revision(&plan).is_some_and(is_true)
+        };
+        if first <= newest.max(kept.cast_signed() + 1) || !is_plan_true {
             return Err(Failure::new(
                 FORCED,
                 format!(
