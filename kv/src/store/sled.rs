@@ -169,7 +169,9 @@ impl SledOptions {
         let db = open_db(anchor.path(), self).map_err(|error| failure(&dir, "create", error))?;
         let incomplete = power_safe::Incomplete::new(&anchor.path().join("db"));
         let incomplete = incomplete.map_err(|e| StoreError::io(format!("create {}", dir.display()), e))?;
-        Ok(SledStore { incomplete: Mutex::new(Some(incomplete)), ..self.store(db, anchor, dir) })
+        let mut store = self.store(db, anchor, dir);
+        store.incomplete = Mutex::new(Some(incomplete));
+        Ok(store)
     }
 
     /// Frees a part of a closed store that will be removed, if it is large. Returns the size of the part. While the
@@ -390,6 +392,17 @@ impl SledStore {
     fn call_after_flush(&self) {
         if let Some(after_flush) = &self.after_flush {
             after_flush(&self.dir);
+        }
+    }
+}
+
+impl Drop for SledStore {
+    /// sled syncs its file when it closes, and panics if that fails. So it stays open on a file system that has become read-only, and the
+    /// member can say why it stops.
+    fn drop(&mut self) {
+        let opened = File::options().write(true).open(self.dir.join("db"));
+        if opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem) {
+            std::mem::forget(self.db.clone());
         }
     }
 }

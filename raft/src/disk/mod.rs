@@ -213,6 +213,11 @@ pub trait Disk: Send + Sync + 'static {
         Box::new(())
     }
 
+    /// Returns when the disk of this directory has taken a write that changes no data. An error counts as an answer. By default, it
+    /// returns at once.
+    #[doc(hidden)]
+    fn probe(&self, _dir: &Path) {}
+
     /// Free bytes on the file system of `path` that this user can use.
     ///
     /// # Errors

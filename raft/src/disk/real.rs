@@ -250,6 +250,15 @@ impl Disk for RealDisk {
         Box::new(pinned::pin(path))
     }
 
+    fn probe(&self, dir: &Path) {
+        let touch = || {
+            let dir = std::fs::File::open(dir)?;
+            dir.set_modified(dir.metadata()?.modified()?)?;
+            dir.sync_all()
+        };
+        let _: io::Result<()> = touch();
+    }
+
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         let is_out_of_inodes = match stat.f_favail {

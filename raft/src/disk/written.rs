@@ -107,6 +107,10 @@ impl Disk for CountingDisk {
         self.disk.inode(path)
     }
 
+    fn probe(&self, dir: &Path) {
+        self.disk.probe(dir);
+    }
+
     fn is_symlink(&self, path: &Path) -> bool {
         self.disk.is_symlink(path)
     }

@@ -11,7 +11,7 @@ pub struct DiskHealth {
     pub space: Space,
     /// Whether `space` says nothing yet, because the node has just started, or catches up with data that might not fit.
     pub is_unmeasured: bool,
-    /// Whether the oldest write to the log has taken an election timeout.
+    /// Whether the oldest write to the log, or a probe of the idle disk, has taken an election timeout.
     pub is_stalled: bool,
     /// Whether the state machine has had committed entries for that long, and has applied none of them.
     pub is_apply_stalled: bool,
@@ -62,6 +62,7 @@ pub(super) struct DiskMonitor {
     published: SharedDiskHealth,
     stall_ticks: u32,
     write: Wait<ReadyNumber>,
+    probe: Wait<()>,
     apply: Wait<Index>,
     /// The core takes the disk for ample until then.
     awaits_first_measurement: bool,
@@ -69,7 +70,7 @@ pub(super) struct DiskMonitor {
 
 impl DiskMonitor {
     pub(super) fn new(published: SharedDiskHealth, stall_ticks: u32) -> Self {
-        Self { published, stall_ticks, write: Wait::NONE, apply: Wait::NONE, awaits_first_measurement: true }
+        Self { published, stall_ticks, write: Wait::NONE, probe: Wait::NONE, apply: Wait::NONE, awaits_first_measurement: true }
     }
 
     /// Publishes a change between two ticks.
@@ -88,13 +89,15 @@ impl DiskMonitor {
         &mut self,
         raft: &Raft,
         oldest_write: Option<ReadyNumber>,
+        is_probing: bool,
         awaits_first_measurement: bool,
     ) {
         self.awaits_first_measurement = awaits_first_measurement;
+        let waited_ticks = self.write.tick(oldest_write).max(self.probe.tick(is_probing.then_some(())));
         *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) = DiskHealth {
             space: raft.space(),
             is_unmeasured: self.is_unmeasured(raft),
-            is_stalled: self.write.tick(oldest_write) >= self.stall_ticks,
+            is_stalled: waited_ticks >= self.stall_ticks,
             is_apply_stalled: self.apply.tick(raft.next_to_apply()) >= self.stall_ticks,
             is_log_damaged: raft.is_damaged(),
         };

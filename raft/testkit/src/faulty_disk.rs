@@ -121,6 +121,9 @@ impl Disk for FaultyDisk {
     fn lock_dir(&self, path: &Path) -> io::Result<DirLock> {
         RealDisk.lock_dir(path)
     }
+    fn probe(&self, _dir: &Path) {
+        self.wait();
+    }
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         RealDisk.free_bytes(path)
     }

@@ -45,6 +45,10 @@ impl Disk for GuestDisk {
         RealDisk.inode(path)
     }
 
+    fn probe(&self, dir: &Path) {
+        RealDisk.probe(dir);
+    }
+
     fn is_symlink(&self, path: &Path) -> bool {
         RealDisk.is_symlink(path)
     }

@@ -107,6 +107,26 @@ fn a_voter_with_a_stalled_disk_is_no_spare_until_it_continues() {
 }
 
 #[test]
+fn an_idle_voter_whose_disk_hangs_is_no_spare() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::default();
+        let nodes = start(dir.path(), |setup, environment| {
+            setup.raft.space.check_ticks = 1;
+            environment.disk = Arc::new(disk.clone());
+        })
+        .await;
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+        // The entries of the start have been written by then.
+        clock::sleep(&RealClock, Duration::from_millis(700)).await;
+        disk.stall(true);
+        until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
+        disk.stall(false);
+        until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
+    });
+}
+
+#[test]
 fn a_full_member_is_found_although_it_cannot_answer_a_new_leader() {
     run(async {
         let dir = tempfile::tempdir().unwrap();

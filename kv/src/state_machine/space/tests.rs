@@ -165,6 +165,25 @@ fn the_size_of_a_snapshot_includes_the_values_of_a_running_checkpoint() {
 }
 
 #[test]
+fn a_start_after_the_last_value_file_has_gone_takes_no_live_row_for_dead() {
+    let mut member = Member::with_values_of(10);
+    member.operate(Operation::Put(Put::new("large", vec![b'v'; 100_000])));
+    member.checkpoint();
+    member.delete_and_compact("large");
+    let cleanup = member.machine.cleanup().unwrap();
+    while cleanup.step(u64::MAX).unwrap().is_some() {}
+    member.checkpoint();
+    let blocks = |reader: &KvReader| Arc::clone(&reader.versions().0.blocks);
+    assert!(blocks(&member.reader).files().is_empty());
+    let before = blocks(&member.reader).sizes().live_bytes;
+
+    let Member { machine, reader, options, _dir } = member;
+    drop((machine, reader, cleanup));
+    let (_machine, reader) = KvStateMachine::open(Arc::new(RealDisk), options).unwrap();
+    assert_eq!(blocks(&reader).sizes().live_bytes, before);
+}
+
+#[test]
 fn a_command_that_changes_nothing_makes_no_snapshot_larger() {
     let mut member = Member::with_values_of(0);
     member.machine.begin_checkpoint().run().unwrap();

@@ -200,7 +200,14 @@ impl Blocks {
                 }
                 (index, Dropped::default())
             }
-            None => scan.index.finish(floor),
+            None => {
+                let (index, mut dropped) = scan.index.finish(floor);
+                // The last value file may be gone, while the blocks still have the short rows of its values.
+                if !scan.has_large_values && !raft::mutant!("filed-values-count-as-rows") {
+                    dropped.bytes -= std::mem::take(&mut dropped.large_bytes);
+                }
+                (index, dropped)
+            }
         };
         let blocks =
             Self { directory: RwLock::new(scan.directory), restored, ..Self::empty(engine, value_dir) };
@@ -365,6 +372,8 @@ struct Opening {
     committed: Revision,
     directory: Directory,
     index: IndexBuilder,
+    /// Whether a block has a large value itself, as before cluster version 4.
+    has_large_values: bool,
     /// Rows of a checkpoint that was interrupted.
     leftovers: Vec<RowChange>,
     /// The first position of the current block, and its parts so far; empty between blocks.
@@ -396,6 +405,7 @@ impl Opening {
         }
         let block = Block::parse(first, std::mem::take(&mut self.parts).into()).ok_or_else(malformed)?;
         for row in block.rows().ok_or_else(malformed)? {
+            self.has_large_values |= row.value.len() >= super::row::LARGE_VALUE_BYTES;
             self.index.push(row.key, row.stamp);
         }
         self.directory.add(Place::of(&block));

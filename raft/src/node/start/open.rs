@@ -340,7 +340,8 @@ fn blame_foreign_store(disk: &SharedDisk, dir: &Path, store: &Applied, error: St
 }
 
 fn foreign_store(dir: &Path) -> StartError {
-    let why = "its store belongs to another cluster; put its own store back, or move this one away to have it rebuilt";
+    let why = "its store belongs to another cluster than its file `identity`; `raftkv check` shows which of the two fits the other files. \
+        Put its own back. If the store is the foreign one, you can also move it away to have it rebuilt";
     StartError::DataDir { path: dir.to_owned(), source: std::io::Error::other(why) }
 }
 

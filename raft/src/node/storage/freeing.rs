@@ -56,6 +56,11 @@ impl<S: StateMachine> Storage<S> {
         self.space.awaits_first_measurement()
     }
 
+    /// Whether a probe of the idle disk is under way.
+    pub(crate) fn is_probing(&self) -> bool {
+        self.space.is_probing()
+    }
+
     pub(crate) fn measured_through(&self) -> Index {
         self.measured_through
     }

@@ -23,6 +23,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::mpsc;
 
@@ -209,6 +210,9 @@ const FOLLOWER_WINDOWS: u64 = 2;
 /// A leader that has become low on space admits no writes for this many intervals between measurements.
 const PAUSED_CHECKS: u32 = 2;
 
+/// Only a write shows that a disk hangs. So after this many measurements without one, the next also probes the disk.
+const IDLE_CHECKS_MAX: u32 = 10;
+
 /// Which commands that make the state grow a leader may append now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Window {
@@ -242,6 +246,9 @@ pub(crate) struct SpaceWatch {
     cleanup_bytes: u64,
     /// For how many ticks space has been low.
     low_ticks: u32,
+    /// How many measurements have begun since the last write or probe.
+    idle_checks: u32,
+    is_probing: Arc<AtomicBool>,
     shared: SpareSpace,
 }
 
@@ -267,6 +274,8 @@ impl SpaceWatch {
             free_bytes: None,
             cleanup_bytes: 0,
             low_ticks: 0,
+            idle_checks: 0,
+            is_probing: Arc::default(),
             shared: SpareSpace::unmeasured(),
         }
     }
@@ -388,11 +397,21 @@ impl SpaceWatch {
         }
         self.measuring = true;
         self.ticks_left = self.options.check_ticks;
+        self.idle_checks = if self.written_bytes == 0 { (self.idle_checks + 1) % IDLE_CHECKS_MAX } else { 0 };
+        let must_probe = self.idle_checks == IDLE_CHECKS_MAX - 1 && !crate::mutant!("idle-disk-unprobed");
         self.written_bytes = 0;
-        let (disk, dir, options) = (Arc::clone(&self.disk), self.dir.clone(), self.options);
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
+        let options = self.options;
+        let is_probing = Arc::clone(&self.is_probing);
         let completions = self.completions.clone();
         self.worker.submit(Box::new(move || {
             check_files();
+            if must_probe {
+                is_probing.store(true, Ordering::Relaxed);
+                disk.probe(&dir);
+                is_probing.store(false, Ordering::Relaxed);
+            }
             let free_bytes = look(disk.as_ref(), &dir, &options).inspect_err(
                 |error| tracing::warn!(dir = %dir.display(), %error, "cannot measure the free space"),
             );
@@ -400,6 +419,10 @@ impl SpaceWatch {
             let _ = completions.send(Completion::SpaceMeasured { free_bytes: free_bytes.ok() });
         }));
         true
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        self.is_probing.load(Ordering::Relaxed)
     }
 
     /// Runs a small job on the data directory, beside the measurements.
