@@ -320,12 +320,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
         }
         lines.push(("may be lost", format!("writes after revision {safe} that reached none of these logs")));
     }
-    lines.extend(plan.is_copy.then(|| {
-        (
-            "closed",
-            "another store takes the writes; the new cluster takes none until `raftkv promote`".to_owned(),
-        )
-    }));
+    lines.extend(plan.is_copy.then(|| ("closed", why_closed(plan).to_owned())));
     lines.extend(kv::internal::had_way_back(plan).then(|| ("source", newer_writes_in_source(last))));
     if let Some(entry) = plan.destroyed {
         let index = entry.index;
@@ -356,13 +351,24 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     lines
 }
 
+fn why_closed(plan: &Plan) -> &'static str {
+    if kv::internal::had_way_back(plan) {
+        "`cut back` was under way, so etcd may lack the last writes; the new cluster takes none until `raftkv promote`"
+    } else {
+        "another store takes the writes; the new cluster takes none until `raftkv promote`"
+    }
+}
+
 /// The way back has replayed the writes into the source, and a recovery ends that for good.
+///
+/// A higher revision in the source proves nothing. Its leases expire when no member renews them, also if it lacks the last writes.
 fn newer_writes_in_source(kept: u64) -> String {
     format!(
-        "the way back was open, so etcd may have acknowledged writes after revision {kept}; `etcdctl --endpoints=SOURCE endpoint \
-         status -w fields` shows its revision, where SOURCE is the URL in --source. If that is higher, take etcd's data instead of \
-         recovering: stop all members of raftkv, revoke the leases in etcd whose ids begin with 726b76, and start the members with \
-         empty data directories"
+        "the way back was open, so etcd may have acknowledged writes after revision {kept}; `etcdctl --endpoints=SOURCE watch --prefix '' \
+         --rev={}` shows them, where SOURCE is the URL in --source. If it shows no PUT, etcd may lack writes that are here, so recover. \
+         Otherwise write those again after the recovery, or take etcd's data instead: stop all members of raftkv, revoke the leases in \
+         etcd whose ids begin with 726b76, and start the members with empty data directories",
+        kept.saturating_add(1)
     )
 }
 

@@ -169,6 +169,10 @@ impl FollowState {
     pub(crate) fn recovered(&self) -> Self {
         let (phase, failure) = match self.phase {
             _ if raft::mutant!("recovered-copy-writes") => return Self::default(),
+            Phase::Returning => (
+                Phase::Stranded,
+                "it was recovered during `cut back`. Unless that had ended, the source lacks its last writes, so keep its data",
+            ),
             _ if !self.takes_writes() => {
                 (Phase::Stranded, "it was recovered while another store took the writes")
             }
