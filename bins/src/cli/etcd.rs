@@ -32,6 +32,7 @@ use crate::config::{
 };
 use auth::AuthArgs;
 pub(crate) use auth::JwtOptions;
+pub(crate) use file::Mistake;
 pub(crate) use file::flags as flags_of_file;
 use http::HttpArgs;
 use inert::WithoutEffect;
@@ -54,9 +55,8 @@ pub(crate) struct EtcdArgs {
     /// The keys in that file that are no flags.
     #[arg(skip)]
     pub(crate) unknown_keys: Vec<String>,
-    /// Whether that file has an empty list of members.
     #[arg(skip)]
-    pub(crate) has_empty_list_in_file: bool,
+    pub(crate) mistake_in_file: Option<Mistake>,
     /// This member's name [default: default]
     #[arg(long)]
     name: Option<String>,

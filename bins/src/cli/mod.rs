@@ -410,10 +410,15 @@ impl ServeArgs {
         Ok(())
     }
 
-    /// The same if the only list is an empty flag. `given` is the command line as it was typed.
+    /// The same if the only list is empty, or etcd's file has another [mistake](etcd::Mistake). `given` is the command line as it was typed.
     pub(crate) fn check_list_is_not_empty(&self, given: &[OsString]) -> Result<(), ConfigError> {
-        let is_empty = etcd::has_empty_list_flag(given) || self.etcd.has_empty_list_in_file;
-        if self.names_members() && !self.etcd.has_list() && is_empty {
+        let lacks_list = self.names_members() && !self.etcd.has_list();
+        match &self.etcd.mistake_in_file {
+            Some(etcd::Mistake::EmptyList(_)) if !lacks_list => {}
+            Some(mistake) => return Err(ConfigError::Value(mistake.to_string())),
+            None => {}
+        }
+        if lacks_list && etcd::has_empty_list_flag(given) {
             let message = "--initial-cluster or --initial-cluster-file is empty; list the members, or leave the flag out for a cluster of one";
             return Err(ConfigError::Value(message.to_owned()));
         }
@@ -433,12 +438,12 @@ impl ServeArgs {
         let (mut args, log_format) = Self::of_flags(file.flags).map_err(|message| wrong(&message))?;
         args.etcd.config_file = Some(path);
         args.etcd.unknown_keys = file.unknown_keys;
-        args.etcd.has_empty_list_in_file = file.has_empty_list;
+        args.etcd.mistake_in_file = file.mistake;
         args.self_healing = self.self_healing.or(args.self_healing);
         args.etcd.take_list_file_of(&self.etcd);
         let args = Self {
             config: self.config,
-            join: self.join,
+            join: self.join || args.join,
             stop_with_stdin: self.stop_with_stdin,
             placement: self.placement.or(args.placement.clone()),
             backups: self.backups.or(args.backups),

@@ -117,6 +117,18 @@ fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
     }
 }
 
+/// A key whose value would be ignored, so that the member might form a cluster of its own.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Mistake {
+    /// A template leaves that if its variable is not set.
+    #[error(
+        "the key `{0}` of the configuration file is empty; list the members, or leave the key out for a cluster of one"
+    )]
+    EmptyList(String),
+    #[error("the key `{0}` of the configuration file has a map; give it the text of its flag, on one line")]
+    Map(String),
+}
+
 /// What a configuration file says.
 #[derive(Debug, Default)]
 pub(crate) struct FileFlags {
@@ -124,8 +136,8 @@ pub(crate) struct FileFlags {
     pub(crate) flags: Vec<String>,
     /// The keys that are no flags. etcd ignores them, so files keep those of older versions.
     pub(crate) unknown_keys: Vec<String>,
-    /// Whether the list of members is `""` or `[]`, as a template leaves it whose variable is not set.
-    pub(crate) has_empty_list: bool,
+    /// It keeps a new member from starting. 0.3.0 accepted it, so a member that has run only warns.
+    pub(crate) mistake: Option<Mistake>,
 }
 
 /// Reads the text of a configuration file. `serve` has the flags that it can set.
@@ -145,14 +157,20 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let Some(document) = loader.document.filter(|document| !document.is_null()) else { return Ok(file) };
     let mut known = super::flags_of_etcd(serve);
     known.extend(OWN_KEYS.map(str::to_owned));
+    let mut empty_list = None;
+    let mut map = None;
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {
-            // etcd's sample file has this key without a value.
-            file.has_empty_list |= super::list::FLAGS.contains(&flag) && !yaml.is_null();
+            let is_as_in_sample_of_etcd = flag == "initial-cluster" && yaml.is_null();
+            if super::list::FLAGS.contains(&flag) && !is_as_in_sample_of_etcd {
+                empty_list = Some(Mistake::EmptyList(key));
+            }
             return Ok(());
         }
-        if known.contains(flag) {
+        if flag == "join" && *yaml == Yaml::Boolean(true) {
+            file.flags.push("--join".to_owned());
+        } else if known.contains(flag) {
             file.flags.push(format!("--{flag}={}", value?));
         } else {
             file.unknown_keys.push(key);
@@ -165,11 +183,15 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
             add(key.to_owned(), key, yaml)?;
             continue;
         };
+        if known.contains(key) && !section.is_empty() {
+            map = Some(Mistake::Map(key.to_owned()));
+        }
         for (inner, yaml) in section {
             let inner = inner.as_str().unwrap_or_default();
             add(format!("{key}.{inner}"), &flag_in(key, inner), yaml)?;
         }
     }
+    file.mistake = map.or(empty_list);
     Ok(file)
 }
 

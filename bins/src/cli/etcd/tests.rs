@@ -328,8 +328,13 @@ fn the_guards_of_a_start_also_count_in_the_file_of_etcd() {
     assert!(args.start.guards_backups());
     let backups = args.node_config(None, None).unwrap().backups.unwrap();
     assert_eq!((backups.dir, backups.keep), ("/b".into(), 3));
-    let passes = |list| with_file(&format!("initial-cluster: {list}")).check_list_is_not_empty(&[]).is_ok();
-    assert_eq!(["''", "[]", ""].map(passes), [false, false, true]);
+    assert!(with_file("join: true").join);
+    let passes = |text: &str| with_file(text).check_list_is_not_empty(&[]).is_ok();
+    assert!(passes("initial-cluster:"));
+    for list in ["''", "[]", "{a: 'http://a:1'}"] {
+        assert!(!passes(&format!("initial-cluster: {list}")), "{list}");
+    }
+    assert!(!passes("initial-cluster-file:") && !passes("restore: {a: file}"));
 }
 
 #[test]
