@@ -121,6 +121,14 @@ impl Outline {
         datadir::replace(disk, dir, datadir::HISTORY_STAGED, &[HISTORY_FILE, HISTORY_COPY_FILE], &bytes)
     }
 
+    /// Whether both have an equal checksum for the entry `first`, or for a later one of its term.
+    pub(crate) fn agrees_since(&self, first: LogId, other: &Self) -> bool {
+        let is_witness = |mark: &Mark| {
+            mark.checksum.is_some() && mark.id.term == first.term && mark.id.index >= first.index
+        };
+        self.0.iter().any(|mark| is_witness(mark) && other.0.contains(mark))
+    }
+
     /// Whether the two members have committed different entries.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {

@@ -30,7 +30,7 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ASK_STATUS: &str = "`raftkv status` says whether it runs, and what it waits for";
 
-const NOBODY_HAS_DATA: &str = "no node that answers is in a cluster, and not all of them may form one: start the members that have data, and check \
+const NOBODY_HAS_DATA: &str = "no node that answers has the data of a cluster, and not all of them may form one: start the members that have data, and check \
     the list. Read the log of each node: it says what it waits for, which may be disk space, and names the flags. If all have lost \
     their data, restore a backup";
 

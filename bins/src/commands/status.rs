@@ -374,7 +374,10 @@ fn refused_for_space(leader: &NodeReport) -> Option<String> {
             "Leases do not expire meanwhile. After a large delete, compact up to the newest revision; otherwise free space outside the \
              data directories",
         ),
-        Writes::Deletes => ("writes", "Enlarge the disks, or delete keys and compact. If a delete is refused, take fewer keys at a time"),
+        Writes::Deletes => (
+            "writes",
+            "Enlarge the disks, or delete keys and compact. If a delete is refused, take fewer keys at a time",
+        ),
         Writes::All => return None,
     };
     let advice = if leader.peers.iter().any(|peer| !peer.answers && leader.voters.contains(&peer.id)) {

@@ -163,7 +163,7 @@ fn members_that_wait_behind_a_root_password_answer_probes_but_no_client() {
     assert_eq!(pods.page(0, "/ui/state").0, 404);
     let text = pods.status_at(&[1]);
     assert!(
-        text.contains("no node that answers is in a cluster") && text.contains("restore a backup"),
+        text.contains("no node that answers has the data of a cluster") && text.contains("restore a backup"),
         "{text}"
     );
 }

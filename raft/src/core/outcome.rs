@@ -225,7 +225,10 @@ fn no_space_text(growth: Growth, full: &BTreeSet<NodeId>) -> String {
         Growth::Grows => {
             ("reads still work; so do deletes and compaction, unless the disks are nearly full", "writes")
         }
-        Growth::Frees => ("reads still work; a smaller delete may fit, and after a large one, compact the history first", "commands"),
+        Growth::Frees => (
+            "reads still work; a smaller delete may fit, and after a large one, compact the history first",
+            "commands",
+        ),
     };
     format!(
         "no space: too few voters have enough free disk space; free some on {members} to make {then} possible again \

@@ -70,7 +70,14 @@ pub(super) struct DiskMonitor {
 
 impl DiskMonitor {
     pub(super) fn new(published: SharedDiskHealth, stall_ticks: u32) -> Self {
-        Self { published, stall_ticks, write: Wait::NONE, probe: Wait::NONE, apply: Wait::NONE, awaits_first_measurement: true }
+        Self {
+            published,
+            stall_ticks,
+            write: Wait::NONE,
+            probe: Wait::NONE,
+            apply: Wait::NONE,
+            awaits_first_measurement: true,
+        }
     }
 
     /// Publishes a change between two ticks.

@@ -257,7 +257,12 @@ impl<S: StateMachine> EventLoop<S> {
         self.recorder.tick(&self.raft, oldest_write);
         self.update_unmeasured();
         self.tick_room();
-        self.disk.tick(&self.raft, oldest_write, self.storage.is_probing(), self.storage.awaits_first_measurement());
+        self.disk.tick(
+            &self.raft,
+            oldest_write,
+            self.storage.is_probing(),
+            self.storage.awaits_first_measurement(),
+        );
         if let Some(priorities) = self.priorities.take_changed() {
             self.raft.set_priorities(priorities);
         }

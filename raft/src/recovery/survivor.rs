@@ -343,7 +343,7 @@ impl<D: Recoverable> Survivor<D> {
     }
 
     /// Its newest configuration, if it is the only voter in that. `None` with damage, which can cut a log back to such a time.
-    fn configuration_as_only_voter(&self) -> Option<Configuration> {
+    pub(crate) fn configuration_as_only_voter(&self) -> Option<Configuration> {
         let log = self.log.as_ref()?;
         let configuration =
             log.newest_configuration().cloned().unwrap_or_else(|| self.record.configuration());

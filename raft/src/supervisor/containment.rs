@@ -14,6 +14,31 @@ use crate::snapshot::open_backup;
 /// How much of the log is in memory at a time.
 const BATCH_BYTES: u64 = 1 << 20;
 
+/// What shows whether another cluster has the same entries as a stopped member.
+pub struct Fingerprints {
+    /// Of the entries that the member knows to be committed.
+    pub(super) outline: Outline,
+    /// If it is the only voter: its first write in the last term that has any.
+    first_lone_write: Option<LogId>,
+}
+
+impl Fingerprints {
+    /// Leaves out what cannot be in a log that ends with `last`.
+    pub(super) fn up_to(self, last: LogId) -> Self {
+        Self { outline: self.outline.up_to(last), ..self }
+    }
+
+    /// Whether a cluster with this outline may have other entries under the same ids.
+    ///
+    /// A copy of the only voter's directory leads the same term as the original, and takes writes of its own. Outlines have only
+    /// samples, and may miss that. So the only voter needs an equal checksum from its first write on.
+    pub(super) fn may_differ_from(&self, other: &Outline) -> bool {
+        let is_unconfirmed =
+            self.first_lone_write.is_some_and(|write| !self.outline.agrees_since(write, other));
+        self.outline.contradicts(other) || (is_unconfirmed && !crate::mutant!("unconfirmed-fork-contained"))
+    }
+}
+
 /// The data directory of a stopped member, of whatever program. All methods may block, and fail if it cannot be read.
 pub trait MemberDir: Send + Sync {
     /// The disk.
@@ -28,8 +53,8 @@ pub trait MemberDir: Send + Sync {
     /// See [`is_contained`].
     fn is_contained(&self, kept: LogId) -> io::Result<bool>;
 
-    /// The fingerprints of the entries that the member knows to be committed.
-    fn fingerprints(&self) -> io::Result<Outline>;
+    /// See [`Fingerprints`].
+    fn fingerprints(&self) -> io::Result<Fingerprints>;
 
     /// The number of voters in the newest configuration of its log or snapshot.
     fn voters(&self) -> io::Result<usize>;
@@ -52,9 +77,10 @@ impl<D: Recoverable> MemberDir for D {
         is_contained(self, kept).map_err(unreadable)
     }
 
-    fn fingerprints(&self) -> io::Result<Outline> {
+    fn fingerprints(&self) -> io::Result<Fingerprints> {
         let member = Survivor::read(self).map_err(unreadable)?;
-        Ok(member.outline(member.last_committed()))
+        let first_lone_write = first_lone_write(&member).map_err(io::Error::other)?;
+        Ok(Fingerprints { outline: member.outline(member.last_committed()), first_lone_write })
     }
 
     fn voters(&self) -> io::Result<usize> {
@@ -102,6 +128,24 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
     Ok(true)
 }
 
+/// `None` too if the log has lost the start of that term. The term is then long enough for the samples.
+fn first_lone_write<D: Recoverable>(member: &Survivor<D>) -> Result<Option<LogId>, RecoveryError> {
+    let Some(log) = &member.log else { return Ok(None) };
+    if member.configuration_as_only_voter().is_none() {
+        return Ok(None);
+    }
+    let mut first: Option<LogId> = None;
+    for entries in log.batches(log.start().index, log.last().index, BATCH_BYTES) {
+        for entry in entries? {
+            let is_later_term = entry.term > first.unwrap_or(log.start()).term;
+            if is_later_term && D::is_write(&entry) {
+                first = Some(entry.log_id());
+            }
+        }
+    }
+    Ok(first)
+}
+
 fn voters_of<D: Recoverable>(member: &Survivor<D>) -> Result<usize, RecoveryError> {
     let mut newest = Index::ZERO;
     let mut voters = member.record.members.len();
@@ -122,4 +166,39 @@ fn voters_of<D: Recoverable>(member: &Survivor<D>) -> Result<usize, RecoveryErro
         }
     }
     Ok(voters)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Entry, Term};
+    use crate::history::History;
+
+    /// A log of one term. It has the samples of a stopped member, or only those of one that runs.
+    fn outline(commands: &[&'static str], is_stopped: bool) -> Outline {
+        let entry = |(index, command): (u64, &&'static str)| Entry {
+            term: Term(1),
+            index: Index(index),
+            payload: Payload::Command((*command).into()),
+        };
+        let entries = Vec::from_iter((1..).zip(commands).map(entry));
+        let history = History::default();
+        history.extend(&entries);
+        if is_stopped {
+            history.add_close_samples(|index| entries.get(index.0 as usize - 1).cloned());
+        }
+        history.outline()
+    }
+
+    #[test]
+    fn the_writes_of_the_only_voter_count_as_kept_only_with_an_equal_checksum() {
+        let original = ["start", "start", "a", "b", "c", "d"];
+        let copy = |commands: &[&'static str]| Fingerprints {
+            outline: outline(commands, true),
+            first_lone_write: Some(LogId::new(1, 3)),
+        };
+        assert!(copy(&["start", "start", "own"]).may_differ_from(&outline(&original, false)));
+        assert!(!copy(&original[..3]).may_differ_from(&outline(&original, true)));
+        assert!(!copy(&original[..5]).may_differ_from(&outline(&original, false)));
+    }
 }

@@ -70,7 +70,7 @@ use crate::formation::Prober;
 use crate::identity::{self, Identity};
 use crate::node::{Environment, NodeOptions, StartError};
 use crate::snapshot::Origin;
-pub use containment::MemberDir;
+pub use containment::{Fingerprints, MemberDir};
 use decide::{Cause, Conflict, LifeCycle, List, Naming, StartOptions, Step};
 pub use error::{Failure, HealingError, ListError, PrepareError, StartFailure};
 pub use growth::{VoterTarget, role_obstacle};

@@ -304,7 +304,15 @@ async fn judge_lone_order(
     recoverer: &Recoverer,
 ) -> Result<LoneVerdict, PrepareError> {
     let is_alone = match decide::lone_start(disk, options.join || options.members.len() > 1) {
-        LoneStart::Ordinary => return Ok(LoneVerdict::NotOrdered),
+        LoneStart::Ordinary => {
+            if disk.stage == Stage::Blank {
+                let dir = options.data_dir.display();
+                tracing::warn!(
+                    "there is nothing to recover in {dir}, so this member forms an empty cluster; check the path and its mount"
+                );
+            }
+            return Ok(LoneVerdict::NotOrdered);
+        }
         LoneStart::NoData => {
             if disk.stage == Stage::Blank {
                 // It may have data, and only lack its identity.

@@ -171,8 +171,9 @@ impl Supervisor {
             // term, so compare the checksums too.
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
                 match self.read(|dir| dir.fingerprints()).await {
-                    Ok(outline) => {
-                        peer.has_other_history = outline.up_to(parent.kept).contradicts(&peer.outline)
+                    Ok(fingerprints) => {
+                        peer.has_other_history =
+                            fingerprints.up_to(parent.kept).may_differ_from(&peer.outline);
                     }
                     Err(error) => {
                         tracing::warn!(
@@ -188,8 +189,8 @@ impl Supervisor {
                 let why = format!("another member says that this one was removed, but their histories cannot be compared: {error}");
                 at(self.dir.location())(io::Error::other(why))
             })?;
-            peer.has_other_history = fingerprints.contradicts(&peer.outline);
-            peer.has_committed_less = fingerprints.is_longer_than(&peer.outline);
+            peer.has_other_history = fingerprints.may_differ_from(&peer.outline);
+            peer.has_committed_less = fingerprints.outline.is_longer_than(&peer.outline);
         }
         Ok(())
     }

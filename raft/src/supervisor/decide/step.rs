@@ -268,7 +268,7 @@ impl fmt::Display for Conflict {
             Cause::Fenced => write!(f, "it was removed, because cluster {cluster} at {at} was recovered from its own"),
             Cause::SecondCluster => write!(f, "another cluster, {cluster}, works at {at}"),
             Cause::OtherHistory => f.write_str(
-                "the members that have removed or replaced this one have committed other entries. That happens if the disk of another member is \
+                "the members that have removed or replaced this one have committed other entries, or cannot show that they have its writes. That happens if the disk of another member is \
                  put back to an earlier state, or if two copies of one directory have run",
             ),
             Cause::Copied => write!(
