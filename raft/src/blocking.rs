@@ -109,6 +109,11 @@ impl Blocking for RealBlocking {
     }
 }
 
+thread_local! {
+    /// Whether this thread does the jobs that need a large stack by itself.
+    pub(crate) static HAS_LARGE_STACK: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
 /// Runs `job` on a thread with a large stack, and blocks until it has ended. Its panic goes on in the caller.
 pub(crate) fn on_large_stack<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut job = Some(job);
@@ -119,8 +124,7 @@ pub(crate) fn on_large_stack<T: Send>(job: impl FnOnce() -> T + Send) -> T {
 
 /// Has no type parameters, so that the code for threads is compiled only once.
 fn run_scoped(job: &mut (dyn FnMut() + Send)) {
-    // madsim forbids threads.
-    if cfg!(madsim) {
+    if HAS_LARGE_STACK.get() {
         return job();
     }
     std::thread::scope(|scope| {

@@ -49,3 +49,8 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
     let task: BoxFuture<'static, T> = Box::pin(task);
     tokio::spawn(task)
 }
+
+/// Makes this thread decode deep values by itself. It is for a runtime that forbids other threads.
+pub fn assume_large_stack() {
+    crate::blocking::HAS_LARGE_STACK.set(true);
+}

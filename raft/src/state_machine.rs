@@ -349,6 +349,12 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Whether each start builds the state from a snapshot. If that state is condemned, an older snapshot may be the cause.
+    #[doc(hidden)]
+    fn starts_from_snapshot(&self) -> bool {
+        false
+    }
+
     /// Called last when the node is shut down, but not when it fails or its process ends. Can save what makes the next
     /// start faster. A last checkpoint comes before it, if there are [unsaved bytes](Self::unsaved_bytes).
     fn close(&mut self) {}

@@ -270,7 +270,7 @@ fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ValueError> {
 
 fn read_from_tree<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ValueError> {
     let Some((tree, _)) = parse(bytes) else {
-        return Err(ValueError::undecodable(type_name::<T>(), &"it is damaged"));
+        return Err(ValueError::undecodable(type_name::<T>(), &"it is nested too deeply, or damaged"));
     };
     match nested_options::read(tree) {
         Ok(value) => Ok(value),

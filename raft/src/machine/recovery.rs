@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::options::Options;
 use super::position::PositionFile;
 use super::replica::Replica;
@@ -107,7 +105,10 @@ impl RawRecovery {
         };
         let (identity, opponents) = run_on(&*worker, identify).await.ok_or(RecoveryError::Panicked)??;
         let prober = Prober::new(Arc::clone(&clock), net, options.peer.clone());
-        let responder = ProbeResponder::begin(&prober, &options.listen, identity, Bytes::new()).await;
+        // The caller may have set the same seed before.
+        let seed = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
+        let context = crate::supervisor::announcement::with_seed(seed);
+        let responder = ProbeResponder::begin(&prober, &options.listen, identity, context).await;
         let responder =
             responder.map_err(|source| RecoveryError::Listen { address: options.listen.clone(), source })?;
         let (timer, mut next) = (Arc::clone(&clock), clock.now() + PROGRESS_INTERVAL);
@@ -123,8 +124,6 @@ impl RawRecovery {
         responder.claim(kept.plan().last);
         let others = options.members.iter().filter(|(id, _)| **id != options.core.id);
         let addresses = others.map(|(_, member)| member.address.clone()).chain(opponents).collect();
-        // The caller may have set the same seed before.
-        let seed = SplitMix64::derived(options.core.seed, clock.now().0).next_u64();
         Ok(Self {
             shown: kept.visible_plan(),
             kept,

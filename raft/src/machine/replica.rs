@@ -246,6 +246,10 @@ impl StateMachine for Replica {
         self.shared.live().state.applied.clone()
     }
 
+    fn starts_from_snapshot(&self) -> bool {
+        true
+    }
+
     fn replay_through(&mut self, log_end: LogId) -> Option<LogId> {
         self.log_end = log_end;
         Some(self.position.as_ref().and_then(|(_, last)| *last).unwrap_or(LogId::ZERO))

@@ -13,6 +13,11 @@ const HAS_SEEN_CLUSTER: &[u8] = b"\xffseen";
 /// Follows [`BEGINS_ALONE`], before the last index of the backup that the member would restore.
 const BACKUP_INDEX: &[u8] = b" index ";
 
+/// The context of a member that is about to begin alone. The seed tells its answer from that of a copy of it.
+pub(crate) fn with_seed(seed: u64) -> Bytes {
+    Announcement::BeginsAlone.encode(&seed.to_be_bytes())
+}
+
 /// The context of a member that would begin alone with a backup, which ends at this index.
 pub(super) fn with_backup_index(index: u64) -> Bytes {
     Announcement::BeginsAlone.encode(&[BACKUP_INDEX, &index.to_be_bytes()].concat())

@@ -1,5 +1,6 @@
 //! Runs once for each process, before any node: finds out what the operator's flags mean for this data directory.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::decide::{
@@ -70,12 +71,7 @@ pub(super) async fn prepare<P: Program>(
             supervisor.life_cycle().remember_quarantine();
         }
         if has_quarantine && !disk.is_member() {
-            tracing::info!(
-                "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
-                 members, and move these folders elsewhere, under their names. To keep their data, give all of these folders to a recovery, and make \
-                 the one that it chooses the data directory of its member",
-                options.data_dir.display()
-            );
+            explain_wait_beside_quarantine(&options.data_dir);
         }
         return Ok(supervisor);
     }
@@ -294,6 +290,15 @@ async fn refuse_beside_left_out(
         return Err(PrepareError::Unidentified(objection));
     }
     Ok(())
+}
+
+fn explain_wait_beside_quarantine(data_dir: &Path) {
+    tracing::info!(
+        "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
+                 members, and move these folders elsewhere, under their names. To keep their data, give all of these folders to a recovery, and make \
+                 the one that it chooses the data directory of its member",
+        data_dir.display()
+    );
 }
 
 async fn judge_lone_order(

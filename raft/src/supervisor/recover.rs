@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use super::announcement::Announcement;
+use super::announcement;
 use super::containment::MemberDir;
 use super::decide::{self, AfterRefusal, DiskState, ExpectedOwner, Objection, Stage, Verdict};
 use super::error::{PrepareError, RecoveryRefusal};
@@ -205,8 +205,7 @@ impl Recoverer {
         // Reading the files takes long. Another member that is about to recover must find this one meanwhile. But
         // without a log it cannot start, so the others must not count on it, unless it turns out that it can recover.
         let mut responder = None;
-        // The seed tells its answer from that of a copy of it.
-        let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
+        let context = announcement::with_seed(self.seed);
         if self.has_log(&identity).await? {
             responder = Some(self.respond(identity.clone(), context.clone()).await?);
         }
@@ -330,7 +329,7 @@ impl Recoverer {
             "asking the other members before this one begins alone; silent addresses can take half a minute"
         );
         // One of the addresses may lead to this member. The seed tells its answer from those of the others.
-        let context = Announcement::BeginsAlone.encode(&self.seed.to_be_bytes());
+        let context = announcement::with_seed(self.seed);
         let empty = Identity { member: NO_ID, incarnation: 0, cluster: None, log_created: false };
         let responder = self.respond(empty, context.clone()).await?;
         let listening = counts_calls.then_some(&responder);

@@ -126,7 +126,8 @@ async fn ask_voters(calls: &Calls, asked_at: Monotonic, own_ms: u64) -> Option<u
         }
     }
     let mut answers = vec![(calls.raft.id(), own_ms)];
-    let mut deadline = asked_at + calls.timeout / 4;
+    // No entry is written without this answer, so it gets as long as a call.
+    let mut deadline = asked_at + calls.timeout;
     loop {
         let near_own = own_ms.saturating_sub(TOLERANCE_MS)..=own_ms.saturating_add(TOLERANCE_MS);
         if is_quorum_within(&configuration, &answers, near_own) {

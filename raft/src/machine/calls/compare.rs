@@ -33,16 +33,21 @@ const COMPARISON_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_PER_DIGEST: u32 = 50;
 /// For a large state, the leader waits this many times as long for the others as for its own last digest.
 const PATIENCE_PER_DIGEST: u32 = 4;
+/// For a slow member, the wait doubles up to this.
+const PATIENCE_MAX: Duration = Duration::from_secs(600);
 
 fn pause(comparison: &Comparison) -> Duration {
     crate::drawn!(COMPARISON_PAUSE, 300).max(comparison.digest_time().saturating_mul(PAUSE_PER_DIGEST))
 }
 
 /// Asks all members for their digests at `index`. `None` if this member's own took longer than it has waited. The next survey waits longer then.
-async fn survey_digests(calls: &Arc<Calls>, index: Index) -> Option<Survey> {
+///
+/// `patience` also grows for a member that answers other questions, but is too slow for this one.
+async fn survey_digests(calls: &Arc<Calls>, index: Index, patience: &mut Duration) -> Option<Survey> {
     let comparison = &calls.shared.comparison;
-    let patience = calls.timeout.max(comparison.digest_time().saturating_mul(PATIENCE_PER_DIGEST));
-    let digests = survey(calls, patience, move || Request::Digest(index)).await;
+    *patience = (*patience).max(comparison.digest_time().saturating_mul(PATIENCE_PER_DIGEST));
+    let began = calls.clock.now();
+    let digests = survey(calls, *patience, move || Request::Digest(index)).await;
     // The worker has taken the clone, and not yet put its digest there.
     let is_computing = comparison.sample().is_none();
     if is_computing {
@@ -53,6 +58,12 @@ async fn survey_digests(calls: &Arc<Calls>, index: Index) -> Option<Survey> {
             "the states were not compared, because a digest takes long; the next comparison waits for that"
         );
         return None;
+    }
+    let late =
+        Vec::from_iter(digests.iter().filter(|(_, digest)| digest.is_none()).map(|(member, _)| *member));
+    if calls.clock.now().since(began) >= *patience && is_any_back(calls, &late).await {
+        tracing::warn!(?late, "a member was too slow to be compared; the next comparison waits longer");
+        *patience = patience.saturating_mul(2).min(PATIENCE_MAX).max(*patience);
     }
     Some(digests)
 }
@@ -87,6 +98,7 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
     let mut hash_at_last_agreement = 0;
     // Those that have missed that comparison.
     let mut missing = Vec::new();
+    let mut patience = calls.timeout;
     loop {
         sleep(&*calls.clock, pause(comparison)).await;
         let response_hash = calls.shared.live().state.hash;
@@ -97,7 +109,7 @@ pub(in crate::machine) async fn lead(calls: &Arc<Calls>) {
             continue;
         }
         let Some(index) = comparison.sample().as_ref().map(|(index, _)| *index) else { continue };
-        let Some(digests) = survey_digests(calls, index).await else { continue };
+        let Some(digests) = survey_digests(calls, index, &mut patience).await else { continue };
         let finding = judge(&digests, &calls.raft.membership().borrow().configuration);
         comparison.states_differ.store(finding != Finding::NoDifference, Ordering::Relaxed);
         match finding {

@@ -293,13 +293,14 @@ impl<S: StateMachine> MachineWorker<S> {
         });
     }
 
-    /// Durably condemns the state, and all snapshots that contain the entry at `from`. Then reports a failure, which
+    /// Durably condemns the state, and all snapshots that contain the entry at `from` or may be the cause. Then reports a failure, which
     /// stops the node.
     pub(crate) fn condemn(&self, from: Index, why: String) {
         let (machine, completions) = (Arc::clone(&self.machine), self.completions.clone());
         let snapshots = Arc::clone(&self.snapshots);
         self.apply.submit(Box::new(move || {
             let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let from = if machine.starts_from_snapshot() { Index::ZERO } else { from };
             // The store comes last. If this is interrupted, the next comparison finds the same difference again.
             let done = snapshots.condemn(from).map_err(|e| snapshot_failed(&e));
             let done =

@@ -112,6 +112,8 @@ impl Service for OnPods {
             };
             match Box::pin(recover).await {
                 Ok(_) => pods.note(&format!("p{pod} recovers")),
+                // The operator waits for this refusal.
+                Err(error) if pods.expects_exit(&error.to_string()) => return Err(error.to_string()),
                 Err(error @ (RecoveryError::Refused(_) | RecoveryError::NoMember { .. })) => {
                     pods.note(&format!("p{pod}: {error}"))
                 }

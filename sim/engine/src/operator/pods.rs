@@ -333,6 +333,11 @@ impl<S: Service> Pods<S> {
         self.state.lock().allowed_exits = texts.to_vec();
     }
 
+    /// Whether a process may end with this error now.
+    pub(crate) fn expects_exit(&self, error: &str) -> bool {
+        self.state.lock().allowed_exits.iter().any(|allowed| error.contains(allowed))
+    }
+
     pub(super) fn expect_no_exit(&self) {
         self.state.lock().allowed_exits.clear();
     }

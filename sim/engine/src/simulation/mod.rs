@@ -153,6 +153,7 @@ pub fn run_app(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options) ->
 fn run_here(app: Arc<dyn App>, steps: Steps, plan: Plan, options: Options, scratch: PathBuf) -> Report {
     let mut runtime = Runtime::with_seed_and_config(derive(plan.seed, "executor"), madsim::Config::default());
     // sled starts its own threads. Only synchronous calls wait for them.
+    raft::internal::assume_large_stack();
     runtime.set_allow_system_thread(plan.scenario.store == StoreKind::Sled && app.has_store());
     runtime.block_on(async move {
         let is_supported = !(plan.scenario.harsh || plan.scenario.operator) || app.has_harsh_runs();
