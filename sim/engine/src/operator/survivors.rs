@@ -9,6 +9,8 @@ use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 
 /// A part of the message with which a recovery is refused beside a better survivor.
 const SURVIVOR_AHEAD: &str = "recover that member instead";
+/// The library gives only the reason.
+const SURVIVOR_AHEAD_IN_LIBRARY: &str = "runs and has a more up-to-date log";
 
 impl<S: Service> Operator<'_, S> {
     pub(super) async fn force_stale(&mut self) -> Result<(), Failure> {
@@ -28,7 +30,7 @@ impl<S: Service> Operator<'_, S> {
         self.pass(PATIENCE_NS / 2).await?;
 
         let cluster = self.pods.cluster(stale);
-        self.pods.allow_exit(SURVIVOR_AHEAD);
+        self.pods.allow_exits(&[SURVIVOR_AHEAD, SURVIVOR_AHEAD_IN_LIBRARY]);
         self.pods.configure(stale, |it| it.is_forced = true);
         self.pods.start(stale);
         let has_recovered = || self.pods.cluster(stale) != cluster;
