@@ -52,14 +52,15 @@ impl Follower {
     /// takes the writes. A front that starts would hold its clients for ever, so each member revokes that mark behind its own front.
     async fn revoke_stale_marks(&self) -> Result<(), Problem> {
         let turn = self.view().state.turn;
-        while !raft::mutant!("stale-mark-holds") {
+        loop {
             // A source that is gone for good is no problem.
-            if let Ok(session) = self.setup.source.session_at(0, 0).await {
+            if let Ok(session) = self.setup.source.session_at(0, 0).await
+                && !raft::mutant!("stale-mark-holds")
+            {
                 let _ = self.revoke_marks_before(&session, turn).await;
             }
             self.sleep(PAUSE).await;
         }
-        Ok(())
     }
 
     /// Reports a split brain. It does not close the source: a forced promotion may be a drill beside production.
