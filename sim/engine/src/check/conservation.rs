@@ -8,6 +8,7 @@
 //! - One that only an unfinished snapshot links. That link is garbage, and its node cannot know that the store's file is gone.
 //! - One in a link of a snapshot that a fault has damaged or removed, or of an earlier one, if the store has moved the value. Only a snapshot has the
 //!   table of the old file.
+//! - One in the file of an unfinished checkpoint. No row names it, so a start removes it and reads the log again.
 //! - One in a snapshot's own file, which can only be read as a whole.
 //! - One in a lost store whose other files are damaged too. Nothing may say any more where its values are.
 
@@ -130,6 +131,8 @@ pub(crate) struct Census {
 pub(crate) struct Checkpoints {
     pub(crate) start: u32,
     pub(crate) finished: u64,
+    /// The highest number of a value file at the end of the last one.
+    pub(crate) last_file: Option<u64>,
 }
 
 /// The newest snapshot of a node, and the highest number of a link.
@@ -139,6 +142,11 @@ struct SnapshotFolder {
     last_link: Option<u64>,
     /// The hash of each snapshot file.
     hashes: BTreeSet<u64>,
+}
+
+pub(crate) fn value_file_number(path: &Path) -> Option<u64> {
+    let is_value_file = path.parent()?.ends_with("store/values");
+    if is_value_file { path.file_stem()?.to_str()?.parse().ok() } else { None }
 }
 
 fn link_number(path: &Path) -> Option<u64> {
@@ -291,11 +299,24 @@ impl Conservation {
         let is_destroyed = |id: &&u32| {
             self.is_owed(**id)
                 && (were_there.contains(*id) || was_taken(**id) || self.was_only_logged(**id, before, after))
-                && !after.of(**id).any(|copy| self.counts(**id, copy))
+                && !after
+                    .of(**id)
+                    .any(|copy| self.counts(**id, copy) && !self.is_uncommitted(**id, copy, before))
         };
         let destroyed: Vec<u32> = before.copies.keys().filter(is_destroyed).copied().collect();
         self.destroyed.extend(&destroyed);
         destroyed
+    }
+
+    /// Whether a checkpoint that has not ended has just taken this copy from its node's log.
+    fn is_uncommitted(&self, id: u32, copy: &Copy, before: &Census) -> bool {
+        let last_file = before.checkpoints.get(&copy.node).and_then(|checkpoints| checkpoints.last_file);
+        let is_newer =
+            value_file_number(&copy.path).zip(last_file).is_some_and(|(number, last)| number > last);
+        is_newer
+            && before.of(id).any(|other| other.kind == Kind::Log && other.node == copy.node)
+            && !self.checkpointed.contains(&id)
+            && !self.verified.contains(&(id, copy.node))
     }
 
     fn note_damaged_snapshots(&mut self, before: &Census, after: &Census) {
@@ -373,7 +394,7 @@ mod tests {
             let census = || {
                 let mut census = Census::default();
                 census.add(1, &disk, &UsableFiles { segments: BTreeSet::new(), has_tables: true }, |_| true);
-                census.checkpoints.insert(1, Checkpoints { start: 1, finished: 1 });
+                census.checkpoints.insert(1, Checkpoints { start: 1, finished: 1, last_file: None });
                 census
             };
             let mut conservation = Conservation::default();

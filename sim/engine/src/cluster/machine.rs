@@ -473,7 +473,7 @@ impl Machine {
             Err(error) => panic!("cannot prepare the store of n{}: {error}", self.node),
         };
         let handle = Handle::current().create_node().name(format!("n{}.{}", self.node, self.starts)).build();
-        probes::follow(handle.id(), context, self.node);
+        probes::follow(handle.id(), context, self.node, &self.disk);
         let boot = Boot {
             app: Arc::clone(app),
             number: self.starts,

@@ -18,7 +18,9 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 
+use crate::check::conservation::value_file_number;
 use crate::context::RunContext;
+use crate::env::disk::SimDisk;
 use crate::explain::WARNS;
 use crate::explain::storage::PREFIX;
 use crate::explain::trace::{Event, Print, Source};
@@ -34,8 +36,8 @@ thread_local! {
     static OTHER_PROCESSES: RefCell<BTreeMap<ProcessId, (RunContext, u8, String)>> = RefCell::default();
     /// The disk space that each node has last asked for.
     static MISSING_BYTES: RefCell<BTreeMap<u8, u64>> = RefCell::default();
-    /// How many checkpoints the newest process of each node has finished.
-    static CHECKPOINTS: RefCell<BTreeMap<u8, u64>> = RefCell::default();
+    /// The disk of each node, and the checkpoints that its newest process has finished there.
+    static CHECKPOINTS: RefCell<BTreeMap<u8, (SimDisk, Finished)>> = RefCell::default();
     /// The errors that the nodes have logged, until they are taken.
     static ERRORS: RefCell<Vec<LoggedError>> = RefCell::default();
 }
@@ -57,9 +59,25 @@ pub fn take_missing_bytes() -> BTreeMap<u8, u64> {
     MISSING_BYTES.take()
 }
 
-/// How many checkpoints the newest process of a node has finished.
-pub(crate) fn checkpoints_of(node: u8) -> u64 {
-    CHECKPOINTS.with_borrow(|counts| counts.get(&node).copied().unwrap_or(0))
+/// The checkpoints that a process has finished.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Finished {
+    pub(crate) count: u64,
+    /// The highest number of a value file at the end of the last one.
+    pub(crate) last_file: Option<u64>,
+}
+
+/// Those of the newest process of a node.
+pub(crate) fn checkpoints_of(node: u8) -> Finished {
+    CHECKPOINTS.with_borrow(|all| all.get(&node).map(|(_, finished)| *finished).unwrap_or_default())
+}
+
+fn note_checkpoint(node: u8) {
+    CHECKPOINTS.with_borrow_mut(|all| {
+        let Some((disk, finished)) = all.get_mut(&node) else { return };
+        finished.count += 1;
+        finished.last_file = disk.files().iter().filter_map(|(path, _)| value_file_number(path)).max();
+    });
 }
 
 /// Receives the log messages of this process. With `RUST_LOG`, also prints them between the lines of the timeline.
@@ -89,10 +107,10 @@ fn explains(metadata: &Metadata<'_>) -> bool {
 }
 
 /// Attributes the messages of a simulated process to `node`.
-pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8) {
+pub(super) fn follow(process: ProcessId, context: &RunContext, node: u8, disk: &SimDisk) {
     raft::ON_COVERAGE_POINT.set(Some(on_coverage_point));
     PROCESSES.with_borrow_mut(|processes| processes.insert(process, (context.clone(), node)));
-    CHECKPOINTS.with_borrow_mut(|counts| counts.remove(&node));
+    CHECKPOINTS.with_borrow_mut(|all| all.insert(node, (disk.clone(), Finished::default())));
 }
 
 /// Creates a process that is no node of the run's cluster. No fault waits for its steps, but its log messages explain failures.
@@ -127,6 +145,7 @@ fn print_logged(topic: &str, text: impl Fn() -> String) {
 pub(crate) fn forget() {
     drop(PROCESSES.take());
     drop(OTHER_PROCESSES.take());
+    drop(CHECKPOINTS.take());
 }
 
 /// The node whose process runs now, if it is a node's.
@@ -169,7 +188,7 @@ impl<S: tracing::Subscriber> Layer<S> for StorageLog {
                             MISSING_BYTES.with_borrow_mut(|missing| missing.remove(&node));
                         }
                         if message == "wrote a checkpoint" {
-                            CHECKPOINTS.with_borrow_mut(|counts| *counts.entry(node).or_default() += 1);
+                            note_checkpoint(node);
                         }
                         text.write_str(&message)
                     }

@@ -70,7 +70,8 @@ impl Nemesis {
         for &node in nodes {
             let machine = self.cluster.machine(node);
             census.add(node, machine.disk(), &machine.usable_files(), |before| self.workload.is_put(before));
-            let checkpoints = Checkpoints { start: machine.starts(), finished: probes::checkpoints_of(node) };
+            let probes::Finished { count, last_file } = probes::checkpoints_of(node);
+            let checkpoints = Checkpoints { start: machine.starts(), finished: count, last_file };
             census.checkpoints.insert(node, checkpoints);
         }
         self.conservation.lock().drop_shortened(&mut census);
