@@ -37,6 +37,21 @@ fn a_node_has_what_it_reported_as_durable() {
 }
 
 #[test]
+fn a_vote_that_was_only_found_is_a_promise_once_the_node_runs() {
+    let may_lose_it = |has_run| {
+        let mut storage = stored();
+        storage.restarted(NODE, &found(hard_state(3, Some(1)), 1..=5), false).unwrap();
+        if has_run {
+            storage.booted(NODE);
+        }
+        assert!(storage.holds(NODE, &found(hard_state(2, None), 1..=5), false).is_err());
+        storage.holds(NODE, &found(hard_state(2, Some(3)), 1..=5), false).is_ok()
+    };
+    assert!(may_lose_it(false));
+    assert!(!may_lose_it(true));
+}
+
+#[test]
 fn unfinished_writes_may_replace_entries_or_be_lost() {
     let mut storage = stored();
     storage.writes(NODE, ReadyNumber(2), None, &entries(3, 4..=4));

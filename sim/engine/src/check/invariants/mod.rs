@@ -109,6 +109,7 @@ impl Invariants {
     pub fn booted(&self, node: NodeId, index: Index, configuration: &Configuration) {
         self.check(|rules| {
             rules.membership_safety.booted(node, index, configuration);
+            rules.stable_storage.booted(node);
             rules.wiped_disk.runs(node)
         });
     }

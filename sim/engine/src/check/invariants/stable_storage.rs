@@ -56,6 +56,9 @@ struct Stored {
     /// The next write first restarts the log after this entry.
     restart: Option<LogId>,
     hard_state: HardState,
+    /// What a starting process finds on the disk. It may be from a write that was never reported as durable, so it is a promise only
+    /// once the consensus runs with it.
+    found_hard_state: Option<HardState>,
     /// The last durable entry. `None` if a later write may have replaced it.
     last: Option<LogId>,
     /// The log reaches at least this far.
@@ -87,6 +90,7 @@ impl StableStorage {
         hard_state: Option<HardState>,
         entries: &[Entry],
     ) {
+        self.booted(node);
         let stored = self.of(node);
         let restart = stored.restart.take();
         let replaced_from = restart.map(|_| Index::ZERO).or(entries.first().map(|entry| entry.index));
@@ -170,8 +174,23 @@ impl StableStorage {
         // If the log lacks entries that the store contains, it restarts after the state.
         let end = if is_damaged { Index(u64::MAX) } else { found.last().index };
         let stored = self.of(node);
-        *stored = Stored { hard_state: found.hard_state, end, last: stored.last, ..Stored::default() };
+        *stored = Stored {
+            hard_state: stored.hard_state,
+            found_hard_state: Some(found.hard_state),
+            end,
+            last: stored.last,
+            ..Stored::default()
+        };
         checked
+    }
+
+    /// The consensus of `node` runs, and may act on the term and the vote that it has found.
+    pub fn booted(&mut self, node: NodeId) {
+        if let Some(stored) = self.nodes.get_mut(&node)
+            && let Some(found) = stored.found_hard_state.take()
+        {
+            stored.hard_state = found;
+        }
     }
 
     /// Checks that a log holds everything that `node` had reported as durable. If a part of the log is known to be
