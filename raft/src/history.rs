@@ -129,6 +129,23 @@ impl Outline {
         self.0.iter().any(|mark| is_witness(mark) && other.0.contains(mark))
     }
 
+    pub(crate) fn last_sample_of(&self, term: Term) -> Option<LogId> {
+        self.0.iter().rfind(|mark| mark.checksum.is_some() && mark.id.term == term).map(|mark| mark.id)
+    }
+
+    /// A member that has joined by a snapshot samples other entries than its leader. This adds those of them that this member has
+    /// committed, and can still `read`.
+    pub(crate) fn add_samples_of(&mut self, other: &Self, read: impl Fn(Index) -> Option<Entry>) {
+        let head = self.0.last().map_or(LogId::ZERO, |last| last.id);
+        let mut state = State { marks: std::mem::take(&mut self.0).into(), head, ..State::default() };
+        for sample in other.0.iter().filter(|mark| mark.checksum.is_some() && mark.id.index <= head.index) {
+            if let Some(entry) = read(sample.id.index) {
+                state.insert(Mark { id: entry.log_id(), checksum: Some(checksum(&entry.payload)) });
+            }
+        }
+        self.0 = state.marks.into();
+    }
+
     /// Whether the two members have committed different entries.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {

@@ -67,6 +67,9 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             .iter()
             .flat_map(fronts::lines)
             .try_for_each(|line| print(terminal::message(&line).as_bytes()))?;
+        if let Some(line) = second_leader(answers) {
+            print(line.as_bytes())?;
+        }
         if leader(answers).is_none() {
             print(no_leader(answers, members, global).await.as_bytes())?;
         }
@@ -75,11 +78,24 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
-    let is_one_cluster = others.is_empty() && condition::displaced(&conditions).is_empty();
+    let is_one_cluster =
+        others.is_empty() && condition::displaced(&conditions).is_empty() && second_leader(answers).is_none();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty())
         && fronts.iter().all(|front| front.problems.is_empty());
     let has_problem = condition::has_damage(&conditions) || !all_store_writes(answers, &health);
     Ok(yes_if(reaches_source && has_leader && has_majority && all_answer && is_one_cluster && !has_problem))
+}
+
+/// A deposed leader steps down by itself. One that takes itself for the only voter never does.
+fn second_leader(answers: &[Answer]) -> Option<String> {
+    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    let leaders = Vec::from_iter(reports.filter(|report| report.role == RoleName::Leader));
+    let alone = leaders.iter().find(|report| report.voters == [report.id])?.id;
+    let other = leaders.iter().find(|report| report.id != alone)?.id;
+    Some(format!(
+        "split brain: node {alone} leads as the only voter, beside node {other}. Its disk is probably from before the others joined. \
+         Stop it, and keep its files: `raftkv conflict` shows the writes that only it has"
+    ))
 }
 
 /// A member whose log takes nothing cannot even store a new term. It then does not answer the leader, and is missing from `health`.

@@ -125,6 +125,11 @@ impl<R: Send + 'static> RaftHandle<R> {
         self.context.caller.nonce()
     }
 
+    /// The address of the last member of this node's cluster that has called, even if it wanted another member.
+    pub(crate) fn last_caller(&self) -> Option<String> {
+        self.context.caller.last_caller()
+    }
+
     /// Looks for members that have moved, until the node stops. Run it as a task.
     ///
     /// Without it, two members find each other only if one of them knows the other's address. With it, this node also asks the

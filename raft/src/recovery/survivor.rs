@@ -321,7 +321,7 @@ impl<D: Recoverable> Survivor<D> {
     }
 
     /// `None` if it is not in the log, or damaged.
-    fn entry(&self, index: Index) -> Option<Entry> {
+    pub(crate) fn entry(&self, index: Index) -> Option<Entry> {
         let log = self.log.as_ref().filter(|log| log.start().index < index && index <= log.last().index)?;
         log.batches(index.prev(), index, 0).next()?.ok()?.pop()
     }
@@ -342,12 +342,12 @@ impl<D: Recoverable> Survivor<D> {
         self.configuration_as_only_voter().is_some_and(|it| !it.has_ever_had(other.identity.member))
     }
 
-    /// Its newest configuration, if it is the only voter in that. `None` with damage, which can cut a log back to such a time.
+    /// Its newest configuration, if it is the only voter in that. `None` if its log is damaged: that can cut it back to such a time.
     pub(crate) fn configuration_as_only_voter(&self) -> Option<Configuration> {
         let log = self.log.as_ref()?;
         let configuration =
             log.newest_configuration().cloned().unwrap_or_else(|| self.record.configuration());
-        let is_intact = self.damage.is_empty() && self.lost().is_none();
+        let is_intact = log.fault().is_none() && !log.has_damage() && self.lost().is_none();
         (is_intact && is_only_voter(&configuration, self.identity.member)).then_some(configuration)
     }
 

@@ -53,8 +53,8 @@ pub trait MemberDir: Send + Sync {
     /// See [`is_contained`].
     fn is_contained(&self, kept: LogId) -> io::Result<bool>;
 
-    /// See [`Fingerprints`].
-    fn fingerprints(&self) -> io::Result<Fingerprints>;
+    /// See [`Fingerprints`]. As far as its log reaches, they have the samples of the `other` outline too.
+    fn fingerprints(&self, other: &Outline) -> io::Result<Fingerprints>;
 
     /// The number of voters in the newest configuration of its log or snapshot.
     fn voters(&self) -> io::Result<usize>;
@@ -77,10 +77,12 @@ impl<D: Recoverable> MemberDir for D {
         is_contained(self, kept).map_err(unreadable)
     }
 
-    fn fingerprints(&self) -> io::Result<Fingerprints> {
+    fn fingerprints(&self, other: &Outline) -> io::Result<Fingerprints> {
         let member = Survivor::read(self).map_err(unreadable)?;
-        let first_lone_write = first_lone_write(&member).map_err(io::Error::other)?;
-        Ok(Fingerprints { outline: member.outline(member.last_committed()), first_lone_write })
+        let mut outline = member.outline(member.last_committed());
+        let first_lone_write = first_lone_write(&member, &outline).map_err(io::Error::other)?;
+        outline.add_samples_of(other, |index| member.entry(index));
+        Ok(Fingerprints { outline, first_lone_write })
     }
 
     fn voters(&self) -> io::Result<usize> {
@@ -128,8 +130,11 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
     Ok(true)
 }
 
-/// `None` too if the log has lost the start of that term. The term is then long enough for the samples.
-fn first_lone_write<D: Recoverable>(member: &Survivor<D>) -> Result<Option<LogId>, RecoveryError> {
+/// If the log has dropped the start of that term, the term's last sample in the `outline` stands for its first write.
+fn first_lone_write<D: Recoverable>(
+    member: &Survivor<D>,
+    outline: &Outline,
+) -> Result<Option<LogId>, RecoveryError> {
     let Some(log) = &member.log else { return Ok(None) };
     if member.configuration_as_only_voter().is_none() {
         return Ok(None);
@@ -142,6 +147,11 @@ fn first_lone_write<D: Recoverable>(member: &Survivor<D>) -> Result<Option<LogId
                 first = Some(entry.log_id());
             }
         }
+    }
+    // The entries of a restored backup are not its own writes.
+    let restored = member.record.origin.map_or(LogId::ZERO, |origin| origin.last);
+    if first.is_none() && log.start() > restored && !crate::mutant!("long-fork-contained") {
+        return Ok(Some(outline.last_sample_of(log.start().term).unwrap_or(log.start())));
     }
     Ok(first)
 }

@@ -313,7 +313,7 @@ async fn judge_lone_order(
             if disk.stage == Stage::Blank {
                 let dir = options.data_dir.display();
                 tracing::warn!(
-                    "there is nothing to recover in {dir}, so this member forms an empty cluster; check the path and its mount"
+                    "there is nothing to recover in {dir}, so --force-new-cluster has no effect; check the path and its mount"
                 );
             }
             return Ok(LoneVerdict::NotOrdered);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::announcement::{self, Announcement};
-use super::containment::MemberDir;
+use super::containment::{Fingerprints, MemberDir};
 use super::decide::{
     Bootstrap, List, LocalState, MemberState, Phase, ProbedPeer, Step, View, is_foreign_at_start,
 };
@@ -170,7 +170,7 @@ impl Supervisor {
             // Equal ids prove equal entries only if each term had one leader. Two copies of an only voter can each lead the same
             // term, so compare the checksums too.
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
-                match self.read(|dir| dir.fingerprints()).await {
+                match self.fingerprints(peer).await {
                     Ok(fingerprints) => {
                         peer.has_other_history =
                             fingerprints.up_to(parent.kept).may_differ_from(&peer.outline);
@@ -185,7 +185,7 @@ impl Supervisor {
             }
         }
         if peer.says_removed && own.has_run && !crate::mutant!("removal-uncompared") {
-            let fingerprints = self.read(|dir| dir.fingerprints()).await.map_err(|error| {
+            let fingerprints = self.fingerprints(peer).await.map_err(|error| {
                 let why = format!("another member says that this one was removed, but their histories cannot be compared: {error}");
                 at(self.dir.location())(io::Error::other(why))
             })?;
@@ -193,6 +193,11 @@ impl Supervisor {
             peer.has_committed_less = fingerprints.outline.is_longer_than(&peer.outline);
         }
         Ok(())
+    }
+
+    async fn fingerprints(&self, peer: &ProbedPeer) -> io::Result<Fingerprints> {
+        let its_outline = peer.outline.clone();
+        self.read(move |dir| dir.fingerprints(&its_outline)).await
     }
 
     /// Whether the cluster at `address` has begun with the backup on this disk, and has no member here.

@@ -146,6 +146,10 @@ impl Supervisor {
     ) -> Option<(Findings, u128)> {
         let mut known = self.listed_addresses().await;
         known.extend(raft.peer_states().into_iter().map(|peer| peer.address));
+        if is_only_voter(raft) {
+            // An outdated disk knows none of the later members. They call the member that has replaced it at this address.
+            known.extend(raft.last_caller());
+        }
         if known.is_empty() {
             return None;
         }
@@ -171,6 +175,9 @@ impl Supervisor {
             match location {
                 Location::Here { has_leader, nonce } => found.twins.push(Twin { address, has_leader, nonce }),
                 Location::Elsewhere { by, .. } => found.other_members.push((by, address)),
+                Location::NoMember { .. } if mutant!("replaced-only-voter-writes") => {}
+                Location::NoMember { is_removed: true, .. } => found.removed_at = Some(address),
+                Location::NoMember { by, .. } => found.other_members.push((by, address)),
                 Location::Unknown => {}
             }
         }

@@ -143,6 +143,11 @@ impl Caller {
         self.shared.nonce
     }
 
+    /// The address of the last member of this node's cluster that has called.
+    pub(crate) fn last_caller(&self) -> Option<String> {
+        self.shared.handshakes.last_caller()
+    }
+
     /// The record of this node's cluster.
     pub(crate) fn record(&self) -> &ClusterRecord {
         &self.shared.record

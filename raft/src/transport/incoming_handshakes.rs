@@ -36,6 +36,7 @@ pub(crate) struct IncomingHandshakes {
     pending: Arc<Semaphore>,
     log: LogLimiter,
     is_called: AtomicBool,
+    last_caller: Mutex<Option<String>>,
 }
 
 /// A connection before its handshake.
@@ -66,6 +67,7 @@ impl IncomingHandshakes {
             pending: Arc::new(Semaphore::new(options.handshakes_max.max(1))),
             log: LogLimiter::default(),
             is_called: AtomicBool::new(false),
+            last_caller: Mutex::default(),
         }
     }
 
@@ -95,6 +97,20 @@ impl IncomingHandshakes {
     /// Whether a member of any cluster has tried to reach a member here.
     pub(crate) fn is_called(&self) -> bool {
         self.is_called.load(Ordering::Relaxed)
+    }
+
+    /// The address of the last member of this node's cluster that has called, whether or not it was accepted.
+    pub(crate) fn last_caller(&self) -> Option<String> {
+        self.last_caller.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn note_call(&self, hello: &Hello) {
+        let is_leaders_probe = hello.purpose == Purpose::Probe && hello.cluster.is_some();
+        self.is_called.fetch_or(hello.purpose == Purpose::Messages || is_leaders_probe, Ordering::Relaxed);
+        let is_own_cluster = self.local.cluster.as_ref().is_some_and(|it| Some(it.cluster) == hello.cluster);
+        if is_own_cluster && !hello.address.is_empty() {
+            *self.last_caller.lock().unwrap_or_else(PoisonError::into_inner) = Some(hello.address.clone());
+        }
     }
 
     /// Whether to log about `topic` now. False if that happened recently.
@@ -187,8 +203,7 @@ impl IncomingHandshakes {
                 return None;
             }
         };
-        let is_leaders_probe = hello.purpose == Purpose::Probe && hello.cluster.is_some();
-        self.is_called.fetch_or(hello.purpose == Purpose::Messages || is_leaders_probe, Ordering::Relaxed);
+        self.note_call(&hello);
         let answer = judge(&self.local, &self.context(), &accepted_nodes(hello.member), &hello, protocol);
         let written = write_answer(&mut writer, &answer).await;
         if let Answer::Refuse(refusal) = &answer {

@@ -21,8 +21,10 @@ pub(crate) struct Twin {
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) twins: Vec<Twin>,
-    /// The other members of the cluster that know this one, each with the address at which it has answered.
+    /// Other members of the cluster, each with the address at which it has answered.
     pub(crate) other_members: Vec<(NodeId, String)>,
+    /// The address of a member that has committed the removal of this one.
+    pub(crate) removed_at: Option<String>,
 }
 
 /// A twin with a leader may acknowledge entries that this directory lacks. So a member that starts, that runs without a leader, or that is
@@ -70,13 +72,15 @@ pub(crate) fn first_write_beside(
 }
 
 /// The disk of a cluster's first member is put back to the time before the others joined. It would lead alone, beside their majority.
-/// The only voter has made every change of members itself. So a member that it has never heard of proves that its directory is outdated.
+/// The only voter has made every change of members itself. So a member that it has never heard of proves that its directory is outdated,
+/// and so does one that knows of its removal.
 pub(crate) fn outdated_only_voter(
     found: &Findings,
     configuration: &Configuration,
     cluster: u128,
 ) -> Option<Conflict> {
-    let (_, address) = found.other_members.iter().find(|(id, _)| !configuration.has_ever_had(*id))?;
+    let later_member = found.other_members.iter().find(|(id, _)| !configuration.has_ever_had(*id));
+    let address = later_member.map(|(_, address)| address).or(found.removed_at.as_ref())?;
     let conflict = Conflict { cause: Cause::Outdated, cluster, addresses: vec![address.clone()] };
     (!mutant!("old-only-voter-writes")).then_some(conflict)
 }

@@ -38,7 +38,7 @@ fn without_healing(step: Step, own: &MemberState) -> Step {
         }
         Step::SetAside if own.halt().is_some() => Step::Stay,
         // It starts only to be refused. Those who have just answered reject its connections as *removed*, so it serves nothing. Its node
-        // then stops, and the first arm ends the process.
+        // then stops, and the first arm ends the process. An only voter connects to nobody, and halts by `outdated_only_voter`.
         Step::SetAside | Step::AwaitProof => Step::Serve,
         step => step,
     }

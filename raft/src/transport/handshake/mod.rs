@@ -218,11 +218,11 @@ fn answer_anyone(
 /// A node with the same id but another incarnation is no copy: it has another disk.
 fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
     if hello.member == local.member && hello.incarnation == local.incarnation {
-        Location::Here { has_leader: members.has_leader, nonce: members.nonce }
-    } else if members.check(hello.member, hello.incarnation).is_ok() {
-        Location::Elsewhere { by: local.member, route: members.route.clone() }
-    } else {
-        Location::Unknown
+        return Location::Here { has_leader: members.has_leader, nonce: members.nonce };
+    }
+    match members.check(hello.member, hello.incarnation) {
+        Ok(()) => Location::Elsewhere { by: local.member, route: members.route.clone() },
+        Err(refusal) => Location::NoMember { by: local.member, is_removed: refusal == Refusal::Removed },
     }
 }
 

@@ -53,7 +53,7 @@ impl<S: Service> Operator<'_, S> {
         self.recover(&order[..1])
     }
 
-    /// The old volume would lead alone, beside the majority that has joined since.
+    /// The old volume would lead alone, beside the majority that has joined since, and that may have replaced it.
     pub(super) async fn old_only_voter(&mut self) -> Result<(), Failure> {
         let order = self.shuffled();
         let first = order[0];
@@ -61,12 +61,21 @@ impl<S: Service> Operator<'_, S> {
         let old = self.pods.copy_volume(first);
         self.start_all();
         self.settle().await?;
+        let case = self.random.below(5);
+        let is_replaced = case >= 3;
+        if is_replaced {
+            self.wipe(&[first]);
+            self.pods.start(first);
+            self.settle().await?;
+        }
         self.pods.swap_volume(first, Some(old));
         self.wait_for_leader(&order[1..]).await?;
 
         self.pods.allow_exit(CONFLICT);
-        match self.random.below(3) {
-            0 => {
+        match case {
+            // With self-healing and the whole list, a replaced member would quarantine its files.
+            0 | 3 if !is_replaced || S::HAS_FLAGS => {
+                self.pods.configure(first, |it| it.heals = !is_replaced);
                 self.pods.start(first);
                 let has_started = || self.pods.raft(first).is_some();
                 self.wait(OLD_VOTER_HALTS, || has_started() || self.pods.halt_marker(first).is_some())
@@ -87,6 +96,7 @@ impl<S: Service> Operator<'_, S> {
         }
         self.wipe(&[first]);
         self.pods.set_list(first, pods::list(self.size));
+        self.pods.configure(first, |it| it.heals = true);
         self.start_all();
         Ok(())
     }
@@ -159,19 +169,35 @@ impl<S: Service> Operator<'_, S> {
             self.pods.stop(pod);
         }
         self.keep_only(&[own]);
-        self.recover(&[own])?;
-        self.pods.start(own);
-        self.wait("a recovered member starts", || self.pods.raft(own).is_some()).await?;
-
-        let cluster = self.pods.cluster(other);
-        self.pods.allow_exit(CONFLICT);
-        self.pods.start(other);
-        let has_given_up = || self.pods.cluster(other) != cluster;
-        self.wait(NOTHING_DISCARDED, || has_given_up() || self.pods.halt_marker(other).is_some()).await?;
-        if has_given_up() {
-            return Err(Failure::new(NOTHING_DISCARDED, format!("p{other} had writes that p{own} lacks")));
+        if self.random.chance(500) {
+            self.recover(&[own])?;
+            self.pods.start(own);
+            self.wait("a recovered member starts", || self.pods.raft(own).is_some()).await?;
+            return self.expect_fork_halts(other).await;
         }
-        self.wipe(&[other]);
+        // The others join, and replace the member. They may have no sample of the term in which the copy has led.
+        let fork = self.pods.swap_volume(other, None);
+        self.start_all();
+        self.settle().await?;
+        self.wipe(&[own]);
+        self.pods.start(own);
+        self.settle().await?;
+        self.pods.swap_volume(own, Some(fork));
+        self.wait_for_leader(&order[1..]).await?;
+        self.expect_fork_halts(own).await
+    }
+
+    /// The operator then gives up the writes on that volume.
+    async fn expect_fork_halts(&mut self, pod: usize) -> Result<(), Failure> {
+        let cluster = self.pods.cluster(pod);
+        self.pods.allow_exit(CONFLICT);
+        self.pods.start(pod);
+        let has_given_up = || self.pods.cluster(pod) != cluster;
+        self.wait(NOTHING_DISCARDED, || has_given_up() || self.pods.halt_marker(pod).is_some()).await?;
+        if has_given_up() {
+            return Err(Failure::new(NOTHING_DISCARDED, format!("p{pod} had writes that the others lack")));
+        }
+        self.wipe(&[pod]);
         self.start_all();
         Ok(())
     }
