@@ -127,6 +127,8 @@ pub(crate) enum Mistake {
     EmptyList(String),
     #[error("the key `{0}` of the configuration file has a map; give it the text of its flag, on one line")]
     Map(String),
+    #[error("the key `{0}` of the configuration file must be true or false")]
+    NoBoolean(String),
 }
 
 /// What a configuration file says.
@@ -158,6 +160,7 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut known = super::flags_of_etcd(serve);
     known.extend(OWN_KEYS.map(str::to_owned));
     let mut empty_list = None;
+    let mut unusable = None;
     let mut map = None;
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         let value = value(flag, yaml);
@@ -168,8 +171,12 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
             }
             return Ok(());
         }
-        if flag == "join" && *yaml == Yaml::Boolean(true) {
-            file.flags.push("--join".to_owned());
+        if flag == "join" {
+            match value?.to_ascii_lowercase().as_str() {
+                "true" | "yes" | "on" | "1" => file.flags.push("--join".to_owned()),
+                "false" | "no" | "off" | "0" => {}
+                _ => unusable = Some(Mistake::NoBoolean(key)),
+            }
         } else if known.contains(flag) {
             file.flags.push(format!("--{flag}={}", value?));
         } else {
@@ -183,7 +190,7 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
             add(key.to_owned(), key, yaml)?;
             continue;
         };
-        if known.contains(key) && !section.is_empty() {
+        if known.contains(key) && (!section.is_empty() || super::list::FLAGS.contains(&key)) {
             map = Some(Mistake::Map(key.to_owned()));
         }
         for (inner, yaml) in section {
@@ -191,7 +198,7 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
             add(format!("{key}.{inner}"), &flag_in(key, inner), yaml)?;
         }
     }
-    file.mistake = map.or(empty_list);
+    file.mistake = map.or(unusable).or(empty_list);
     Ok(file)
 }
 
@@ -262,6 +269,12 @@ peer-transport-security:
                 "--peer-auto-tls=false",
             ]
         );
+        for join in ["true", "yes", "On", "1", "'true'"] {
+            assert_eq!(flags(&format!("join: {join}")).unwrap(), ["--join"]);
+        }
+        for text in ["join: maybe", "initial-cluster: {}"] {
+            assert!(super::flags(text, &crate::cli::serve_command()).unwrap().mistake.is_some(), "{text}");
+        }
         assert_eq!(flags("# nothing\n").unwrap(), Vec::<String>::new());
         assert!(flags("name").unwrap_err().contains("it must have lines like"));
         assert!(flags("name: [").is_err());
