@@ -340,6 +340,7 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     let flags = [source(&old), format!("--front=http://{}", node.spare)];
     node.start(&[&flags[0], &flags[1]]);
     expect(&node, "cut --skip-address-check", 0, "takes writes");
+    expect_front_listed(&node);
     let [data, backup] = ["data", "backup"].map(|name| PathBuf::from(old.path(name)));
     old.process = None;
     assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
@@ -356,6 +357,27 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     let through_front = raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "25"], "");
     assert!(through_front.status.success(), "{}", stderr(&through_front));
     expect(&old, "get k", 0, "3");
+
+    for (path, body) in [
+        ("user/add", r#"{"name": "root", "password": "p"}"#),
+        ("role/add", r#"{"name": "root"}"#),
+        ("user/grant", r#"{"user": "root", "role": "root"}"#),
+        ("enable", "{}"),
+    ] {
+        assert_eq!(old.post(&format!("auth/{path}"), "", body).status, 200, "{path}");
+    }
+    let is_served = || node.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).status == 200;
+    run(eventually("the copy that has stopped refuses strangers", || ready(!is_served())));
+    node.start(&[]);
+    expect(&node, "promote --accept-loss", 0, "");
+    node.start(&[&flags[0], &flags[1]]);
+    expect_front_listed(&node);
+}
+
+/// The source advertises its own address, at which writes would be lost.
+fn expect_front_listed(node: &Single) {
+    let listed: Value = serde_json::from_str(&node.post("cluster/member/list", "", "{}").body).unwrap();
+    assert_eq!(listed["members"][0]["clientURLs"], serde_json::json!([format!("http://{}", node.spare)]));
 }
 
 #[test]

@@ -379,7 +379,10 @@ async fn run(
     nodes: &mut Vec<Node>,
 ) -> Result<(), Failure> {
     check_ports(args)?;
-    if let Some(url) = source_url(args) {
+    // A cluster that has run may have taken over, and its etcd may be gone.
+    if let Some(url) = source_url(args)
+        && !config_path(args, 1).exists()
+    {
         check_source(url).await?;
     }
     for id in 1..=NODES {

@@ -16,6 +16,11 @@ pub fn note_settings_read(front: &Front, has_read: bool) {
     front.note_settings_read(has_read);
 }
 
+/// Tells a front where it listens. The list of members has these URLs if the source's are not known, or lead past the fronts.
+pub fn set_listen_urls(front: &Front, urls: Vec<String>) {
+    front.set_listen_urls(urls);
+}
+
 /// Replaces the operating system's random numbers.
 pub fn set_entropy(source: &mut Source, entropy: Entropy) {
     source.entropy = entropy;

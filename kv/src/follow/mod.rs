@@ -173,6 +173,10 @@ impl FollowState {
                 Phase::Stranded,
                 "it was recovered during `cut back`. Unless that had ended, the source lacks its last writes, so keep its data",
             ),
+            Phase::Cutting(_) => (
+                Phase::Stranded,
+                "it was recovered during a switch. If that had ended, the source is closed to writes, and lacks those that followed",
+            ),
             _ if !self.takes_writes() => {
                 (Phase::Stranded, "it was recovered while another store took the writes")
             }

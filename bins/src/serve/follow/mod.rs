@@ -68,6 +68,7 @@ pub(super) async fn start(
     });
     let front =
         run_front(Arc::clone(&setup.source), target, &addresses, Arc::clone(&secure), &**clients).await?;
+    etcd::internal::set_listen_urls(&front, front_urls.iter().map(|url| (*url).to_owned()).collect());
     let comparison = Arc::new(Comparison {
         args: args.follow.source.clone(),
         source: Arc::clone(&setup.source),

@@ -4,6 +4,8 @@
 //! 1. Each member asks the source each second. After a yes, it refuses all clients. That needs neither disk space nor a majority.
 //! 2. It tells the leader, which may not reach the source itself.
 //! 3. The leader proposes an entry that enables authentication with the users that the copy has. These can then log in again.
+//!
+//! A copy that has stopped following takes no more users, so it stays at step 1.
 
 use std::convert::Infallible;
 
@@ -21,7 +23,8 @@ use super::{Follower, Message, Problem, Session};
 /// An old site that follows its standby has keys before it has copied any users.
 fn is_open_copy(view: &FollowView) -> bool {
     let may_be_open = view.state.users.map_or(view.revision > 1, |identity| identity & ENABLED == 0);
-    view.state.phase == Phase::Following && may_be_open
+    let is_stranded = view.state.phase == Phase::Stranded && !raft::mutant!("stranded-copy-stays-open");
+    (view.state.phase == Phase::Following || is_stranded) && may_be_open
 }
 
 impl Follower {
@@ -59,7 +62,9 @@ impl Follower {
                 &self.api,
                 is_closed && !raft::mutant!("lone-copy-stays-open"),
             );
-            if is_closed && (!raft::mutant!("only-leader-closes-copy") || self.view().leads.is_some()) {
+            let view = self.view();
+            let may_tell_leader = !raft::mutant!("only-leader-closes-copy") || view.leads.is_some();
+            if is_closed && view.state.phase == Phase::Following && may_tell_leader {
                 // The next round tries again.
                 let _ = ask_agent(&self.api, Recipient::Leader, Message::RefuseStrangers.encode()).await;
             }
@@ -68,16 +73,22 @@ impl Follower {
     }
 
     /// Updates whether an address `needs_login`. Another store at that address changes nothing: the copy's `root` may have no password,
-    /// so a copy that is closed by mistake may admit nobody.
+    /// so a copy that is closed by mistake may admit nobody. A recovered copy has forgotten the id of its source, so any store counts.
     async fn ask_address(&self, session: &Session, needs_login: &mut bool) {
         let asking = clock::timeout(&*self.clock, ANSWER_TIMEOUT, session.has_authentication());
         let Ok(Ok(answer)) = asking.await else { return };
         if answer != *needs_login
             && let Some(found) = session.cluster_for_stranger().await
-            && ([0, self.view().state.source].contains(&found) || self.is_successor(session, found).await)
+            && (self.may_be_source(found) || self.is_successor(session, found).await)
         {
             *needs_login = answer;
         }
+    }
+
+    /// Either id is 0 if it is not known.
+    fn may_be_source(&self, found: u64) -> bool {
+        let source = self.view().state.source;
+        found == source || found == 0 || source == 0
     }
 
     /// Enables authentication with the users that the copy has.

@@ -186,9 +186,8 @@ impl Operator {
         .await
     }
 
-    /// Clients that take their endpoints from the list of members must stay at the fronts. If the way back has ended by a fault, and
-    /// not because the operator `has_finished` it, a member may have restarted since, and no longer know its URL.
-    async fn expect_fronts_listed(&mut self, has_finished: bool) -> Result<(), Failure> {
+    /// Clients that take their endpoints from the list of members must stay at the fronts.
+    async fn expect_fronts_listed(&mut self) -> Result<(), Failure> {
         self.until(LISTED, async |this| {
             let (mut cluster, request) =
                 (ClusterClient::new(this.member_of(NEW)), pb::MemberListRequest { linearizable: true });
@@ -197,11 +196,7 @@ impl Operator {
             let urls: Vec<_> = listed.members.into_iter().map(|member| member.client_ur_ls).collect();
             let is_right = urls.len() == NEW.len()
                 && urls.iter().all(|urls| matches!(&urls[..], [url] if url.ends_with(":front")));
-            if is_right || (!has_finished && this.report(NEW).await?.phase == "took_over") {
-                Ok(())
-            } else {
-                Err(format!("{urls:?}"))
-            }
+            if is_right { Ok(()) } else { Err(format!("{urls:?}")) }
         })
         .await
     }
@@ -434,12 +429,12 @@ impl Operator {
             self.switch(NEW, Action::Cut, &["mirroring", "took_over"], there).await?;
             self.expect_users(NEW).await?;
             self.expect_regranted(NEW, lease).await?;
-            self.expect_fronts_listed(false).await?;
+            self.expect_fronts_listed().await?;
             if self.draws("the end of the way back", 30)
                 && self.report(NEW).await.is_ok_and(|it| it.phase == "mirroring")
             {
                 self.switch(NEW, Action::Finish, &["took_over"], false).await?;
-                self.expect_fronts_listed(true).await?;
+                self.expect_fronts_listed().await?;
                 return self.lose_marks().await.map(|()| false);
             }
             let has_foreign_write = self.serve_clients().await?;

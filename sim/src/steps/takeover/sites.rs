@@ -295,6 +295,9 @@ impl Sites {
         let is_forgotten = self.layout.lacks_front && self.layout.shares_url && host == NEW.start;
         let front = (self.layout.has_fronts && !is_forgotten)
             .then(|| Front::new(Arc::clone(&source), net.clone(), addresses[0].clone()));
+        if let Some(front) = &front {
+            etcd::internal::set_listen_urls(front, vec![format!("http://{}:front", name(host))]);
+        }
         Setup { source, front, compare_tls: None, net, disk, data_dir: DATA_DIR.into(), blocking }
     }
 

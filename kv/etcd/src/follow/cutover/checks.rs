@@ -10,7 +10,7 @@ use raft::core::NodeId;
 
 use super::machine::PAUSE_MAX;
 use super::obstacle::Obstacle;
-use crate::follow::front::AtAddress;
+use crate::follow::front::{AtAddress, front_reports};
 use crate::follow::users::Passwords;
 use crate::follow::{Follower, Message, Problem, Session};
 use crate::proto::etcdserverpb as pb;
@@ -37,17 +37,13 @@ impl Follower {
             return Err(Obstacle::LeaderHasNoFront);
         }
         let members = self.expect_members_ready(false).await?;
-        let (found, before) = if checks_addresses {
+        let fronts = if checks_addresses {
             let found = self.expect_fronts(&advertised, &members).await?;
             let before = self.expect_fronts_behind_shared_urls(&of_source, &found, &members).await?;
-            (found, before)
+            assign_urls(&of_source, found, &before)
         } else {
-            self.expect_no_stray_front(&advertised, &members).await?;
-            let found = advertised.into_iter().map(|url| (self.own_id(), url)).collect();
-            // Members of release 0.3.0 do not tell that.
-            (found, self.fronts_before_source(&members, Vec::new()).await.unwrap_or_default())
+            self.vouched_fronts(&of_source, advertised, &members).await?
         };
-        let fronts = assign_urls(&of_source, found, &before);
         expect_no_alarm(session).await?;
         self.expect_current_copy(session).await?;
         // For a cut, `accept_loss` accepts the differences.
@@ -114,7 +110,9 @@ impl Follower {
         let check = |(url, found): (&String, AtAddress)| match found {
             AtAddress::FrontOf(member) if members.contains(&member) => Ok((member, url.clone())),
             AtAddress::FrontOf(_) | AtAddress::StrayFront => Err(Obstacle::StrayFront(url.clone())),
-            AtAddress::NoFront => Err(Obstacle::AddressWithoutFront(url.clone())),
+            AtAddress::OtherServer | AtAddress::Unreachable => {
+                Err(Obstacle::AddressWithoutFront(url.clone()))
+            }
         };
         urls.iter().zip(found).map(check).collect()
     }
@@ -168,11 +166,43 @@ impl Follower {
     }
 
     /// The operator may vouch for an address that this cluster cannot reach, but not for a front that would go on passing writes.
-    async fn expect_no_stray_front(&self, urls: &[String], members: &[NodeId]) -> Result<(), Obstacle> {
-        let checks =
-            join_all(urls.iter().map(|url| self.expect_fronts(std::slice::from_ref(url), members))).await;
-        let mut obstacles = checks.into_iter().filter_map(Result::err);
-        obstacles.find(|obstacle| matches!(obstacle, Obstacle::StrayFront(_))).map_or(Ok(()), Err)
+    ///
+    /// A URL at which the source itself may answer is replaced by those of the fronts. Otherwise, a client that takes its endpoints
+    /// from the list of members would leave its front, and write to the outdated source.
+    async fn vouched_fronts(
+        &self,
+        of_source: &[pb::Member],
+        advertised: Vec<String>,
+        members: &[NodeId],
+    ) -> Result<Vec<(NodeId, String)>, Obstacle> {
+        let mut past_fronts = BTreeSet::new();
+        for (url, found) in
+            advertised.iter().zip(join_all(advertised.iter().map(|url| self.front_at(url))).await)
+        {
+            match found {
+                AtAddress::FrontOf(member) if members.contains(&member) => {}
+                AtAddress::FrontOf(_) | AtAddress::StrayFront => {
+                    return Err(Obstacle::StrayFront(url.clone()));
+                }
+                AtAddress::OtherServer if !raft::mutant!("source-listed-after-cut") => {
+                    past_fronts.insert(url.clone());
+                }
+                AtAddress::OtherServer | AtAddress::Unreachable => {}
+            }
+        }
+        // Members of release 0.3.0 do not tell that.
+        let before = self.fronts_before_source(members, Vec::new()).await.unwrap_or_default();
+        let found = advertised.into_iter().map(|url| (self.own_id(), url)).collect();
+        let mut fronts = assign_urls(of_source, found, &before);
+        fronts.retain(|(_, url)| !past_fronts.contains(url));
+        for report in front_reports(&self.api).await {
+            let member = NodeId(report.member);
+            if fronts.iter().all(|(listed, _)| *listed != member) {
+                let urls = report.urls.into_iter().filter(|url| !past_fronts.contains(url));
+                fronts.extend(urls.map(|url| (member, url)));
+            }
+        }
+        Ok(fronts)
     }
 
     /// Members answer a difference and a failed comparison alike, with an error. So one that fails is asked again.

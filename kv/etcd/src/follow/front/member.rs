@@ -8,8 +8,8 @@ use kv::follow::Phase;
 use kv::internal::Recipient;
 use kv::server::{Api, FollowView};
 use prost::Message as _;
-use raft::clock;
 use raft::core::NodeId;
+use raft::{address, clock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::gate::{Applied, Clearance, News};
@@ -94,7 +94,13 @@ impl Follower {
     }
 
     pub(in crate::follow) async fn front_report(&self) -> Option<FrontReport> {
-        let mut report = self.setup.front.as_ref()?.report();
+        let front = self.setup.front.as_ref()?;
+        let mut report = front.report();
+        // There was no cut, as in a forced promotion, or this process has started after the end of the way back.
+        if report.urls.is_empty() {
+            let advertised = self.api.cluster().client_urls(self.own_id());
+            report.urls = reachable_urls(&front.notes().listen_urls, &advertised);
+        }
         if self.view().state.phase == Phase::Following {
             let asked = clock::timeout(&*self.clock, TIMEOUT / 2, self.own_session()).await;
             if let Ok(Err(problem @ Problem::OtherCluster { .. })) = asked {
@@ -112,13 +118,17 @@ impl Follower {
 
     /// What stands at a URL.
     pub(in crate::follow) async fn front_at(&self, url: &str) -> AtAddress {
+        let deadline = self.clock.now() + TIMEOUT;
+        let connecting = self.setup.net.connect(address::host_port(url));
+        let Ok(Ok(mut stream)) = clock::timeout_at(&*self.clock, deadline, connecting).await else {
+            return AtAddress::Unreachable;
+        };
         let asking = async {
-            let mut stream = self.setup.net.connect(raft::address::host_port(url)).await?;
             stream.write_all(PROBE).await?;
             let mut answer = String::new();
             stream.take(64).read_to_string(&mut answer).await.map(|_| answer)
         };
-        let answer = clock::timeout(&*self.clock, TIMEOUT, asking).await.ok().and_then(Result::ok);
+        let answer = clock::timeout_at(&*self.clock, deadline, asking).await.ok().and_then(Result::ok);
         let ids = answer.and_then(|answer| {
             let (cluster, member) = answer.split_once(' ')?;
             Some((cluster.parse::<u64>().ok()?, NodeId(member.parse().ok()?)))
@@ -126,9 +136,20 @@ impl Follower {
         match ids {
             Some((cluster, member)) if cluster == self.cluster() => AtAddress::FrontOf(member),
             Some(_) => AtAddress::StrayFront,
-            None => AtAddress::NoFront,
+            None => AtAddress::OtherServer,
         }
     }
+}
+
+/// Where clients reach a front that listens at `urls`, on a machine whose member advertises the addresses `advertised`.
+fn reachable_urls(urls: &[String], advertised: &str) -> Vec<String> {
+    let own_host = address::plain(advertised).rsplit_once(':').map_or("localhost", |(host, _)| host);
+    let with_host = |url: &String| {
+        url.replace("//0.0.0.0:", &format!("//{own_host}:")).replace("//[::]:", &format!("//{own_host}:"))
+    };
+    let is_loopback = |url: &String| ["//127.", "//localhost:", "//[::1]:"].iter().any(|it| url.contains(it));
+    let (loopback, others): (Vec<_>, Vec<_>) = urls.iter().map(with_host).partition(is_loopback);
+    if others.is_empty() { loopback } else { others }
 }
 
 /// What answers at an address that the source advertises.
@@ -138,5 +159,22 @@ pub(in crate::follow) enum AtAddress {
     FrontOf(NodeId),
     /// A front without a member, or one of another cluster. No cut can make it hold its clients.
     StrayFront,
-    NoFront,
+    /// Something else accepts connections there, such as the source itself.
+    OtherServer,
+    Unreachable,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_front_is_listed_where_other_machines_reach_it() {
+        let listed = |urls: &[&str]| {
+            reachable_urls(&Vec::from_iter(urls.iter().map(|url| (*url).to_owned())), "https://a:9,b:9")
+        };
+        assert_eq!(listed(&["https://127.0.0.1:1", "https://10.0.0.1:1"]), ["https://10.0.0.1:1"]);
+        assert_eq!(listed(&["http://0.0.0.0:1", "http://[::]:2"]), ["http://a:1", "http://a:2"]);
+        assert_eq!(listed(&["http://localhost:1"]), ["http://localhost:1"]);
+    }
 }

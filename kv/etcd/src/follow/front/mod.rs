@@ -87,6 +87,8 @@ struct Notes {
     unreachable: Option<String>,
     /// The URLs that the source advertised for it at the last cut.
     urls: Vec<String>,
+    /// Those of `--front`.
+    listen_urls: Vec<String>,
     has_read_settings: bool,
 }
 
@@ -339,6 +341,10 @@ impl Front {
         if !urls.is_empty() {
             self.notes().urls = urls;
         }
+    }
+
+    pub(crate) fn set_listen_urls(&self, urls: Vec<String>) {
+        self.notes().listen_urls = urls;
     }
 
     pub(crate) fn note_settings_read(&self, has_read: bool) {
