@@ -58,15 +58,22 @@ impl<S: Service> Operator<'_, S> {
         let order = self.shuffled();
         let first = order[0];
         self.recover_first(&order)?;
+        let case = self.random.below(5);
+        let is_replaced = case >= 3;
+        if is_replaced {
+            // Before its first start, the volume still knows where the others were.
+            self.pods.start(first);
+            self.wait("a recovered member starts", || self.pods.raft(first).is_some()).await?;
+        }
         let old = self.pods.copy_volume(first);
         self.start_all();
         self.settle().await?;
-        let case = self.random.below(5);
-        let is_replaced = case >= 3;
         if is_replaced {
             self.wipe(&[first]);
             self.pods.start(first);
             self.settle().await?;
+            // For a while, the leader still tries to tell the old member of its removal.
+            self.pass(2 * PATIENCE_NS).await?;
         }
         self.pods.swap_volume(first, Some(old));
         self.wait_for_leader(&order[1..]).await?;
@@ -162,14 +169,18 @@ impl<S: Service> Operator<'_, S> {
         let other = order[1];
         self.recover_first(&order)?;
         self.pods.swap_volume(other, Some(self.pods.copy_volume(own)));
-        for (pod, duration_ns) in [(other, PATIENCE_NS / 2), (own, PATIENCE_NS)] {
+        let is_recovered_again = self.random.chance(500);
+        // After the longer time, the log has dropped the start of the term.
+        let fork_ns =
+            if is_recovered_again || self.random.chance(500) { PATIENCE_NS / 2 } else { 5 * PATIENCE_NS };
+        for (pod, duration_ns) in [(other, fork_ns), (own, fork_ns + PATIENCE_NS / 2)] {
             self.pods.start(pod);
             self.wait("a recovered member starts", || self.pods.raft(pod).is_some()).await?;
             self.pass(duration_ns).await?;
             self.pods.stop(pod);
         }
         self.keep_only(&[own]);
-        if self.random.chance(500) {
+        if is_recovered_again {
             self.recover(&[own])?;
             self.pods.start(own);
             self.wait("a recovered member starts", || self.pods.raft(own).is_some()).await?;
