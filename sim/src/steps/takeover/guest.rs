@@ -140,6 +140,12 @@ impl Operator {
                         pb::RangeRequest { key: SECRET.into(), serializable: true, ..Default::default() };
                     match this.client.call(stranger.range(read)).await {
                         Ok(found) if !found.kvs.is_empty() => return Ok(true),
+                        // It was cut off before its first snapshot. Its first keys come after the source's users.
+                        Ok(_)
+                            if may_lack_entry && this.sites.view(host).is_some_and(|it| it.revision <= 1) =>
+                        {
+                            return Ok(false);
+                        }
                         Err(status) if status.message().ends_with("user name is empty") => return Ok(false),
                         Err(status) if may_lack_entry && status.message().ends_with("invalid auth token") => {
                             return Ok(false);
