@@ -113,6 +113,12 @@ impl Outline {
         self
     }
 
+    /// Without the marks after `last`. One of an earlier term stays, whatever its index: a log that ends with `last` must have it.
+    pub(crate) fn without_later_than(mut self, last: LogId) -> Self {
+        self.0.retain(|mark| mark.id <= last);
+        self
+    }
+
     /// Replaces the file and its copy. A crash may keep the old ones.
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path, incarnation: u64) -> io::Result<()> {
         let mut bytes = BytesMut::new();

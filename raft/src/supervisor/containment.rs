@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
+use super::decide::LoneWrites;
 use crate::core::{Index, LogId, Payload};
 use crate::disk::SharedDisk;
 use crate::history::Outline;
@@ -18,24 +19,32 @@ const BATCH_BYTES: u64 = 1 << 20;
 pub struct Fingerprints {
     /// Of the entries that the member knows to be committed.
     pub(super) outline: Outline,
-    /// If it is the only voter: its first write in the last term that has any.
-    first_lone_write: Option<LogId>,
+    /// If it is the only voter: the entry from which on another cluster must show an equal checksum. See [`entry_to_confirm`].
+    entry_to_confirm: Option<LogId>,
 }
 
 impl Fingerprints {
-    /// Leaves out what cannot be in a log that ends with `last`.
-    pub(super) fn up_to(self, last: LogId) -> Self {
-        Self { outline: self.outline.up_to(last), ..self }
+    /// Leaves out the entries after the last one that a recovery has `kept`. [`is_contained`] judges those.
+    pub(super) fn up_to(self, kept: LogId) -> Self {
+        Self { outline: self.outline.without_later_than(kept), ..self }
     }
 
-    /// Whether a cluster with this outline may have other entries under the same ids.
+    /// Whether a cluster with this outline has committed other entries.
+    pub(super) fn contradicts(&self, other: &Outline) -> bool {
+        self.outline.contradicts(other)
+    }
+
+    /// Whether this outline shows that its cluster has the writes that this member has taken as the only voter.
     ///
     /// A copy of the only voter's directory leads the same term as the original, and takes writes of its own. Outlines have only
     /// samples, and may miss that. So the only voter needs an equal checksum from its first write on.
-    pub(super) fn may_differ_from(&self, other: &Outline) -> bool {
-        let is_unconfirmed =
-            self.first_lone_write.is_some_and(|write| !self.outline.agrees_since(write, other));
-        self.outline.contradicts(other) || (is_unconfirmed && !crate::mutant!("unconfirmed-fork-contained"))
+    pub(super) fn lone_writes_in(&self, other: &Outline) -> LoneWrites {
+        match self.entry_to_confirm {
+            None => LoneWrites::NotCompared,
+            Some(entry) if self.outline.agrees_since(entry, other) => LoneWrites::Confirmed,
+            Some(_) if crate::mutant!("unconfirmed-fork-contained") => LoneWrites::Confirmed,
+            Some(_) => LoneWrites::Unconfirmed,
+        }
     }
 }
 
@@ -80,9 +89,9 @@ impl<D: Recoverable> MemberDir for D {
     fn fingerprints(&self, other: &Outline) -> io::Result<Fingerprints> {
         let member = Survivor::read(self).map_err(unreadable)?;
         let mut outline = member.outline(member.last_committed());
-        let first_lone_write = first_lone_write(&member, &outline).map_err(io::Error::other)?;
+        let entry_to_confirm = entry_to_confirm(&member, &outline).map_err(io::Error::other)?;
         outline.add_samples_of(other, |index| member.entry(index));
-        Ok(Fingerprints { outline, first_lone_write })
+        Ok(Fingerprints { outline, entry_to_confirm })
     }
 
     fn voters(&self) -> io::Result<usize> {
@@ -130,8 +139,9 @@ pub fn is_contained<D: Recoverable>(dir: &D, kept: LogId) -> Result<bool, D::Err
     Ok(true)
 }
 
-/// If the log has dropped the start of that term, the term's last sample in the `outline` stands for its first write.
-fn first_lone_write<D: Recoverable>(
+/// The only voter's first write in the last term that has any. If the log has dropped the start of that term, the term's last sample in
+/// the `outline` stands for it.
+fn entry_to_confirm<D: Recoverable>(
     member: &Survivor<D>,
     outline: &Outline,
 ) -> Result<Option<LogId>, RecoveryError> {
@@ -205,10 +215,22 @@ mod tests {
         let original = ["start", "start", "a", "b", "c", "d"];
         let copy = |commands: &[&'static str]| Fingerprints {
             outline: outline(commands, true),
-            first_lone_write: Some(LogId::new(1, 3)),
+            entry_to_confirm: Some(LogId::new(1, 3)),
         };
-        assert!(copy(&["start", "start", "own"]).may_differ_from(&outline(&original, false)));
-        assert!(!copy(&original[..3]).may_differ_from(&outline(&original, true)));
-        assert!(!copy(&original[..5]).may_differ_from(&outline(&original, false)));
+        let found = |commands, is_stopped| copy(commands).lone_writes_in(&outline(&original, is_stopped));
+        assert_eq!(found(&["start", "start", "own"], false), LoneWrites::Unconfirmed);
+        assert_eq!(found(&original[..3], true), LoneWrites::Confirmed);
+        assert_eq!(found(&original[..5], false), LoneWrites::Confirmed);
+    }
+
+    #[test]
+    fn a_recovery_from_a_later_term_lacks_the_entries_that_an_earlier_term_has_committed_beyond_it() {
+        let kept = LogId::new(2, 3);
+        let recovered = History::default();
+        recovered.jump_to(kept);
+        let long = History::default();
+        long.jump_to(LogId::new(1, 100));
+        let own = Fingerprints { outline: long.outline(), entry_to_confirm: None };
+        assert!(own.up_to(kept).contradicts(&recovered.outline()));
     }
 }

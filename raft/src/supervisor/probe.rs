@@ -172,8 +172,9 @@ impl Supervisor {
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
                 match self.fingerprints(peer).await {
                     Ok(fingerprints) => {
-                        peer.has_other_history =
-                            fingerprints.up_to(parent.kept).may_differ_from(&peer.outline);
+                        let kept = fingerprints.up_to(parent.kept);
+                        peer.has_other_history = kept.contradicts(&peer.outline);
+                        peer.lone_writes = kept.lone_writes_in(&peer.outline);
                     }
                     Err(error) => {
                         tracing::warn!(
@@ -189,7 +190,8 @@ impl Supervisor {
                 let why = format!("another member says that this one was removed, but their histories cannot be compared: {error}");
                 at(self.dir.location())(io::Error::other(why))
             })?;
-            peer.has_other_history = fingerprints.may_differ_from(&peer.outline);
+            peer.has_other_history = fingerprints.contradicts(&peer.outline);
+            peer.lone_writes = fingerprints.lone_writes_in(&peer.outline);
             peer.has_committed_less = fingerprints.outline.is_longer_than(&peer.outline);
         }
         Ok(())

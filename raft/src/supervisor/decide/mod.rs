@@ -89,10 +89,10 @@ pub(crate) use successors::Successors;
 pub(crate) use twins::{
     Findings, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
 };
-pub(crate) use view::Rejections;
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
+pub(crate) use view::{LoneWrites, Rejections};
 pub(crate) use with_data::fence_to_remember;
 pub(crate) use write_pause::{WritePause, write_pause};
 
@@ -225,6 +225,19 @@ mod tests {
             assert_eq!(step(own.clone(), std::slice::from_ref(&behind)), Step::AwaitProof);
             assert_eq!(step(own, &[behind.clone(), level.clone()]), Step::SetAside);
         }
+    }
+
+    #[test]
+    fn one_member_that_confirms_the_writes_of_an_only_voter_is_enough() {
+        let own = MemberState { cluster: 7, has_run: true, ..MemberState::default() };
+        let peer = |lone_writes| ProbedPeer {
+            says_removed: true,
+            lone_writes,
+            ..ProbedPeer::new(String::new(), NodeId(2), Some(7))
+        };
+        let alone = step(own.clone(), &[peer(LoneWrites::Unconfirmed)]);
+        assert!(matches!(alone, Step::Stop(Conflict { cause: Cause::OtherHistory, .. })));
+        assert_eq!(step(own, &[peer(LoneWrites::Unconfirmed), peer(LoneWrites::Confirmed)]), Step::SetAside);
     }
 
     #[test]

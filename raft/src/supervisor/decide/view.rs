@@ -223,6 +223,17 @@ pub struct Parent {
     pub kept: LogId,
 }
 
+/// Whether another cluster shows that it has the writes that the member which probes has taken as the only voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoneWrites {
+    /// The member has no such writes, or that cluster has neither replaced nor removed it.
+    NotCompared,
+    /// Both have an equal checksum for one of them.
+    Confirmed,
+    /// They have none in common, so it may have other entries under the same ids.
+    Unconfirmed,
+}
+
 /// The node at another address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -251,6 +262,7 @@ pub struct ProbedPeer {
     pub outline: Outline,
     /// Whether that contradicts what the member that probes has committed.
     pub has_other_history: bool,
+    pub(crate) lone_writes: LoneWrites,
     /// Whether it says *removed*, and its committed entries end before those of the member that probes.
     pub(crate) has_committed_less: bool,
     /// Whether its cluster was recovered from that of the member that probes, and has all of its writes.
@@ -284,6 +296,7 @@ impl ProbedPeer {
             says_removed: false,
             outline: Outline::empty(),
             has_other_history: false,
+            lone_writes: LoneWrites::NotCompared,
             has_committed_less: false,
             contains_own: false,
             is_recovering: false,

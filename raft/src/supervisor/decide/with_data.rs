@@ -4,7 +4,7 @@
 //! writes. In any other dispute, the member halts with its files in place, and a person decides.
 
 use super::StartOptions;
-use super::view::Halt;
+use super::view::{Halt, LoneWrites};
 use super::{
     Cause, Conflict, LifeCycle, LocalState, MemberState, Objection, Phase, ProbedPeer, Step, View,
     split_brain,
@@ -123,7 +123,14 @@ fn is_removal_unproven(peer: &ProbedPeer) -> bool {
 /// If the disk of another member was put back to an earlier state, the cluster may have forgotten entries that this member has
 /// committed. Its removal then does not mean that the cluster has its writes.
 fn has_diverged(view: &View) -> bool {
-    view.sights.iter().any(|peer| peer.has_other_history)
+    view.sights.iter().any(|peer| peer.has_other_history || may_lack_lone_writes(view, peer))
+}
+
+/// A member that has joined by a snapshot has no checksums of the entries in it. So one member's proof counts for its whole cluster.
+fn may_lack_lone_writes(view: &View, peer: &ProbedPeer) -> bool {
+    let confirms =
+        |other: &ProbedPeer| other.cluster == peer.cluster && other.lone_writes == LoneWrites::Confirmed;
+    peer.lone_writes == LoneWrites::Unconfirmed && !view.sights.iter().any(confirms)
 }
 
 /// The nodes whose cluster was recovered from that of this member, directly or in several steps. One that is about to recover again
