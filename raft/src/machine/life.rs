@@ -279,11 +279,19 @@ impl Program for Service {
         let path = self.backup.clone()?;
         let disk = Arc::clone(&self.dir.disk);
         Some(Arc::new(move || {
-            backup::last_index(&disk, &path).unwrap_or_else(|error| {
+            match backup::last_index(&disk, &path) {
+                Ok(index) => index,
                 // The file need not exist while the cluster does.
-                tracing::info!("this member has no backup to offer: {error}");
-                0
-            })
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                    tracing::info!("this member has no backup to offer: {error}");
+                    0
+                }
+                // It may be the newest one. So no other member restores, and this one fails with the reason.
+                Err(error) => {
+                    tracing::warn!("this member's backup cannot be read, and counts as the newest: {error}");
+                    u64::MAX
+                }
+            }
         }))
     }
 

@@ -35,8 +35,8 @@ pub trait Program: Sync {
     /// Its data directory.
     fn dir(&self) -> Arc<dyn MemberDir>;
 
-    /// A function that reads the last index of the backup to restore, or 0 if there is none. It may block. Of several members that are
-    /// set to restore, the one with the highest does. Without a function, the one at the lowest address does.
+    /// A function that reads the last index of the backup to restore, or 0 if there is none, or `u64::MAX` if it cannot be read. It may
+    /// block. Of several members that are set to restore, the one with the highest does. Without a function, the one at the lowest address does.
     fn backup_index(&self) -> Option<Arc<dyn Fn() -> u64 + Send + Sync>> {
         None
     }

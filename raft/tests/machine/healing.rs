@@ -102,6 +102,17 @@ async fn the_member_with_the_newest_backup_restores() {
     let start = |id, backup| Node::<Words>::start_healing(cluster.healing(id).restoring(backup));
     let (one, ..) = tokio::try_join!(start(1, &stale), start(2, &newest), start(3, &newest)).unwrap();
     assert_eq!(one.read(|words| words.0.len()).await.unwrap(), 2);
+
+    // A backup that cannot be read may be the newest.
+    std::fs::write(&newest, "damaged").unwrap();
+    let mut cluster = Cluster::new();
+    cluster.members = (1..).zip(std::collections::BTreeSet::from(addresses::<3>())).collect();
+    let start = |id, backup| Node::<Words>::start_healing(cluster.healing(id).restoring(backup));
+    tokio::select! {
+        _ = start(1, &stale) => panic!("the first member did not wait"),
+        _ = start(2, &stale) => panic!("the second member did not wait"),
+        third = start(3, &newest) => assert!(third.is_err()),
+    }
 }
 
 #[tokio::test]
