@@ -411,7 +411,7 @@ impl ServeArgs {
     }
 
     /// The same if the only list is empty, or etcd's file has another [mistake](etcd::Mistake). `given` is the command line as it was typed.
-    pub(crate) fn check_list_is_not_empty(&self, given: &[OsString]) -> Result<(), ConfigError> {
+    pub(crate) fn check_list_and_file(&self, given: &[OsString]) -> Result<(), ConfigError> {
         let lacks_list = self.names_members() && !self.etcd.has_list();
         match &self.etcd.mistake_in_file {
             Some(etcd::Mistake::EmptyList(_)) if !lacks_list => {}

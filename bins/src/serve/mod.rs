@@ -345,7 +345,7 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     let named_members = args.check_ids_have_effect();
     let (args, log_format) = args.with_config_file(global.log_format)?;
     let defaults = named_members
-        .and_then(|()| args.check_list_is_not_empty(&Vec::from_iter(std::env::args_os())))
+        .and_then(|()| args.check_list_and_file(&Vec::from_iter(std::env::args_os())))
         .and_then(|()| args.check_etcd_defaults());
     let args = args.after_restore()?;
     let mut stop =

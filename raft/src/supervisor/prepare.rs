@@ -295,8 +295,8 @@ async fn refuse_beside_left_out(
 fn explain_wait_beside_quarantine(data_dir: &Path) {
     tracing::info!(
         "this node waits for its cluster, because it has a folder removed-* in {}. If that cluster is gone for good, stop all \
-                 members, and move these folders elsewhere, under their names. To keep their data, give all of these folders to a recovery, and make \
-                 the one that it chooses the data directory of its member",
+         members, and move these folders elsewhere, under their names. To keep their data, give all of these folders to a recovery, and make \
+         the one that it chooses the data directory of its member",
         data_dir.display()
     );
 }

@@ -290,7 +290,7 @@ fn scripts_may_leave_flags_empty_and_repeat_them() {
 #[test]
 fn members_that_would_have_no_effect_are_refused() {
     let check = |line: &str, given: &[&str]| {
-        serve(line).check_list_is_not_empty(&Vec::from_iter(given.iter().map(OsString::from)))
+        serve(line).check_list_and_file(&Vec::from_iter(given.iter().map(OsString::from)))
     };
     assert!(check("--name a", &["--initial-cluster="]).is_err());
     assert!(check("--name a", &["-initial-cluster-file", ""]).is_err());
@@ -329,7 +329,7 @@ fn the_guards_of_a_start_also_count_in_the_file_of_etcd() {
     let backups = args.node_config(None, None).unwrap().backups.unwrap();
     assert_eq!((backups.dir, backups.keep), ("/b".into(), 3));
     assert!(with_file("join: true").join);
-    let passes = |text: &str| with_file(text).check_list_is_not_empty(&[]).is_ok();
+    let passes = |text: &str| with_file(text).check_list_and_file(&[]).is_ok();
     assert!(passes("initial-cluster:"));
     for list in ["''", "[]", "{a: 'http://a:1'}"] {
         assert!(!passes(&format!("initial-cluster: {list}")), "{list}");

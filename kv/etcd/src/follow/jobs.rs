@@ -7,7 +7,7 @@ use kv::follow::{Phase, Via};
 use kv::server::FollowView;
 use raft::clock::BoxFuture;
 
-use super::old_source::has_lost_track_of_source;
+use super::old_source::is_stranded_by_source;
 use super::{
     Follower, Notes, Problem, copies, copy, has_own_keys, hashes, is_switching, leases, mirror, mirrors,
     old_source, upkeep,
@@ -45,7 +45,7 @@ impl Follower {
         let keeps_mark = |view: &FollowView| {
             let may_have_cut =
                 matches!(view.state.phase, Phase::Mirroring | Phase::TookOver) || has_own_keys(view);
-            let is_stale = has_lost_track_of_source(&view.state);
+            let is_stale = is_stranded_by_source(&view.state);
             (self.setup.front.is_some() && (may_have_cut || is_stale)).then_some(is_stale)
         };
         // The old source may be left only on the machine of a follower, behind its front.

@@ -20,7 +20,7 @@ const REPORTED_FOR: Duration = Duration::from_secs(60);
 impl Follower {
     /// The source must have a mark exactly while it is outdated.
     pub(super) async fn keep_mark_right(&self) -> Result<(), Problem> {
-        if has_lost_track_of_source(&self.view().state) {
+        if is_stranded_by_source(&self.view().state) {
             self.revoke_stale_marks().await
         } else {
             self.keep_source_marked().await
@@ -150,7 +150,7 @@ impl Follower {
 ///
 /// A recovery strands a cluster too, also in the middle of a switch. The source may then lack writes, and its mark must stay. Such a
 /// cluster has forgotten the id of its source.
-pub(super) fn has_lost_track_of_source(state: &FollowState) -> bool {
+pub(super) fn is_stranded_by_source(state: &FollowState) -> bool {
     state.phase == Phase::Stranded && (state.source != 0 || raft::mutant!("recovery-revokes-mark"))
 }
 
@@ -174,9 +174,9 @@ mod tests {
     fn a_recovered_cluster_takes_no_mark_for_stale() {
         let mut state = FollowState::default();
         state.phase = Phase::Stranded;
-        assert!(!has_lost_track_of_source(&state));
+        assert!(!is_stranded_by_source(&state));
         state.source = 7;
-        assert!(has_lost_track_of_source(&state));
+        assert!(is_stranded_by_source(&state));
     }
 
     #[test]
