@@ -94,6 +94,27 @@ async fn a_follower_behind_the_compaction_point_gets_a_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
+async fn an_idle_node_writes_the_snapshot_that_became_due_during_the_previous_one() {
+    let mut cluster = Cluster::new(1);
+    cluster.start_with(&[1], |options| (options.snapshot_entries, options.snapshot_log_bytes) = (5, 0)).await;
+    let store = Arc::clone(&cluster.stores[&NodeId(1)]);
+    let gate = store.snapshot_gate.lock().await;
+    for _ in 0..20 {
+        cluster.propose("item").await;
+    }
+    drop(gate);
+    for _ in 0..1000 {
+        let status = cluster.node(NodeId(1)).status().await.unwrap();
+        if status.snapshot.is_some_and(|(last, _)| last.index == status.core.applied) {
+            return;
+        }
+        harness::pause().await;
+    }
+    panic!("the newest snapshot lacks most entries");
+}
+
+#[tokio::test]
 async fn one_node_alone_commits_and_reads() {
     let mut cluster = Cluster::new(1);
     cluster.start(&[1]).await;

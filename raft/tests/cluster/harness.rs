@@ -40,6 +40,8 @@ pub(crate) struct Store {
     len: AtomicUsize,
     /// How long it takes to apply a group, in milliseconds.
     pub(crate) apply_ms: AtomicU64,
+    /// A snapshot is not written while this is locked.
+    pub(crate) snapshot_gate: tokio::sync::Mutex<()>,
     /// If not 0, the item at this position is replaced by a wrong one.
     pub(crate) wrong_item_at: AtomicUsize,
     /// The reasons for which the state was condemned.
@@ -132,7 +134,9 @@ impl StateMachine for ListMachine {
 
     fn begin_snapshot(&mut self) -> Box<dyn SnapshotJob> {
         let items = self.now.items.clone();
+        let store = Arc::clone(&self.store);
         Box::new(move |out: &mut dyn Write| {
+            drop(store.snapshot_gate.blocking_lock());
             for item in &items {
                 let io = |source| StateMachineError { context: "writing the list".to_owned(), source };
                 out.write_all(&u32::try_from(item.len()).unwrap().to_le_bytes()).map_err(io)?;

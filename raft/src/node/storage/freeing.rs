@@ -108,6 +108,11 @@ impl<S: StateMachine> Storage<S> {
         if survey.is_some_and(|it| self.snapshots.is_due_for_space(self.applied.index, it, &self.space)) {
             crate::sometimes!("snapshot/frees-space");
             self.machine.snapshot();
+        } else if !crate::mutant!("idle-snapshot-missed")
+            && self.snapshots.is_due(self.applied.index, &self.space)
+        {
+            // The last entries were applied while the previous snapshot was written, and an idle member applies no more.
+            self.machine.snapshot();
         }
         if let Some(Survey { state, .. }) = survey {
             let is_stuck = self.space.is_low()
