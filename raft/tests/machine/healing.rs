@@ -109,6 +109,7 @@ async fn the_member_with_the_newest_backup_restores() {
     cluster.members = (1..).zip(std::collections::BTreeSet::from(addresses::<3>())).collect();
     let start = |id, backup| Node::<Words>::start_healing(cluster.healing(id).restoring(backup));
     tokio::select! {
+        biased;
         _ = start(1, &stale) => panic!("the first member did not wait"),
         _ = start(2, &stale) => panic!("the second member did not wait"),
         third = start(3, &newest) => assert!(third.is_err()),
