@@ -357,6 +357,8 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     let through_front = raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "25"], "");
     assert!(through_front.status.success(), "{}", stderr(&through_front));
     expect(&old, "get k", 0, "3");
+    let has_mark = || old.post("lease/leases", "", "{}").body.contains("ID");
+    run(eventually("the stale mark is revoked", || ready(!has_mark())));
 
     for (path, body) in [
         ("user/add", r#"{"name": "root", "password": "p"}"#),
@@ -368,6 +370,11 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     }
     let is_served = || node.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).status == 200;
     run(eventually("the copy that has stopped refuses strangers", || ready(!is_served())));
+    // Without a user, a front that starts cannot look for the mark.
+    node.start(&[&flags[0], &flags[1]]);
+    let through_front =
+        raftkv(&["put", "k", "4", "--endpoints", &node.spare, "--user", "root:p", "--timeout", "25"], "");
+    assert!(through_front.status.success(), "{}", stderr(&through_front));
     node.start(&[]);
     expect(&node, "promote --accept-loss", 0, "");
     node.start(&[&flags[0], &flags[1]]);

@@ -461,7 +461,9 @@ impl ServeArgs {
         let args = ["raftkv", "serve"].into_iter().map(str::to_owned).chain(flags);
         let cli = Cli::try_parse_from(args).map_err(|error| {
             let message = error.to_string();
-            message.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+            // The first paragraph has the cause. The others are about the command line.
+            let cause = Vec::from_iter(message.lines().map(str::trim).take_while(|line| !line.is_empty()));
+            cause.join(" ").trim_start_matches("error: ").to_owned()
         })?;
         match cli.command {
             Command::Serve(args) => Ok((*args, cli.global.log_format)),

@@ -335,6 +335,8 @@ fn the_guards_of_a_start_also_count_in_the_file_of_etcd() {
         assert!(!passes(&format!("initial-cluster: {list}")), "{list}");
     }
     assert!(!passes("initial-cluster-file:") && !passes("restore: {a: file}"));
+    let lacking = crate::cli::ServeArgs::of_flags(vec!["--front=http://a:1".to_owned()]).err().unwrap();
+    assert!(lacking.contains("--source"), "{lacking}");
 }
 
 #[test]

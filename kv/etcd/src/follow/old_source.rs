@@ -49,7 +49,7 @@ impl Follower {
     }
 
     /// After `cut back`, a restore of the source can bring back the mark of that cut. This cluster cannot follow any more, and the source
-    /// takes the writes. A front that starts would hold its clients for ever, so each member revokes that mark behind its own front.
+    /// takes the writes. A front without a member would hold its clients for ever, so each member revokes that mark behind its own front.
     async fn revoke_stale_marks(&self) -> Result<(), Problem> {
         let turn = self.view().state.turn;
         loop {

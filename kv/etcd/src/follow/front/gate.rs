@@ -18,7 +18,7 @@ pub(super) enum Clearance {
     Denied,
     /// The source has no mark. That needs no member, but a front without one is not asked for its consent. So it keeps looking.
     BySource,
-    /// A majority has confirmed that the cluster follows. Each later cut needs this member, but a forced promotion does not.
+    /// A majority has confirmed that the source takes the writes. Each later cut needs this member, but a forced promotion does not.
     ByCluster,
 }
 
@@ -32,6 +32,8 @@ pub(super) struct Applied {
     pub(super) phase: Phase,
     /// Whether the cluster has keys without ever having followed. A restore has then replaced it.
     pub(super) has_own_keys: bool,
+    /// Whether the cluster follows, or has stopped following while no switch was under way.
+    pub(super) source_takes_writes: bool,
 }
 
 /// What a front can learn.
@@ -86,7 +88,7 @@ impl Gate {
             News::Applied(applied) => self.apply(applied),
             News::Confirmed(applied) => {
                 self.apply(applied);
-                if applied.phase == Phase::Following && applied == self.applied {
+                if applied.source_takes_writes && applied == self.applied {
                     self.clearance = Clearance::ByCluster;
                 }
             }
@@ -145,7 +147,8 @@ mod tests {
     use super::*;
 
     fn at(turn: u64, phase: Phase) -> Applied {
-        Applied { cluster: 7, member: 1, turn, phase, has_own_keys: false }
+        let source_takes_writes = phase == Phase::Following;
+        Applied { cluster: 7, member: 1, turn, phase, has_own_keys: false, source_takes_writes }
     }
 
     fn mode_after(all: &[News]) -> Mode {

@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::gate::{Applied, Clearance, News};
 use super::{Front, MARK_PAUSE, PAUSE, PROBE};
+use crate::follow::old_source::is_stranded_by_source;
 use crate::follow::{Follower, Message, Problem, has_own_keys};
 use crate::proto::raftkvpb::FrontReport;
 
@@ -63,7 +64,7 @@ impl Follower {
     /// promotion, so it looks for the mark of one.
     async fn keep_clearance(&self, front: &Front, applied: Applied) -> Infallible {
         let is_cleared = || front.gate().clearance == Clearance::ByCluster;
-        while applied.phase == Phase::Following || (applied.phase == Phase::Stranded && is_cleared()) {
+        while applied.source_takes_writes {
             match self.api.follow().confirmed().await {
                 Ok(confirmed) => front.learn(News::Confirmed(self.applied(&confirmed))),
                 Err(_) if is_cleared() && self.has_missed_switch(applied.turn).await => {
@@ -84,12 +85,14 @@ impl Follower {
     }
 
     fn applied(&self, view: &FollowView) -> Applied {
+        let has_lost_source = is_stranded_by_source(&view.state) && !raft::mutant!("stranded-front-holds");
         Applied {
             cluster: self.cluster(),
             member: self.own_id().0,
             turn: view.state.turn,
             phase: view.state.phase,
             has_own_keys: has_own_keys(view),
+            source_takes_writes: view.state.phase == Phase::Following || has_lost_source,
         }
     }
 
