@@ -341,6 +341,8 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     node.start(&[&flags[0], &flags[1]]);
     expect(&node, "cut --skip-address-check", 0, "takes writes");
     expect_front_listed(&node);
+    let leases: Value = serde_json::from_str(&old.post("lease/leases", "", "{}").body).unwrap();
+    let mark = leases["leases"][0]["ID"].as_str().unwrap();
     let [data, backup] = ["data", "backup"].map(|name| PathBuf::from(old.path(name)));
     old.process = None;
     assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
@@ -353,11 +355,13 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     std::fs::rename(&backup, &data).unwrap();
     old.start(&[]);
     wait_for(&node, "status", "follows no source");
+    // The cluster may have revoked it before it has stopped following.
+    old.post("lease/grant", "", &json!({"ID": mark, "TTL": 3600}).to_string());
     node.start(&[&flags[0], &flags[1]]);
     let through_front = raftkv(&["put", "k", "3", "--endpoints", &node.spare, "--timeout", "25"], "");
     assert!(through_front.status.success(), "{}", stderr(&through_front));
     expect(&old, "get k", 0, "3");
-    let has_mark = || old.post("lease/leases", "", "{}").body.contains("ID");
+    let has_mark = || old.post("lease/leases", "", "{}").body.contains(mark);
     run(eventually("the stale mark is revoked", || ready(!has_mark())));
 
     for (path, body) in [
@@ -371,7 +375,8 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     let is_served = || node.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).status == 200;
     run(eventually("the copy that has stopped refuses strangers", || ready(!is_served())));
     // Without a user, a front that starts cannot look for the mark.
-    node.start(&[&flags[0], &flags[1]]);
+    node.process = Some(node.spawn(Command::new(RAFTKV).arg("serve"), &[&flags[0], &flags[1]]));
+    run(eventually("the member listens", || ready(http(&node.metrics, "GET /livez", "", "").status == 200)));
     let through_front =
         raftkv(&["put", "k", "4", "--endpoints", &node.spare, "--user", "root:p", "--timeout", "25"], "");
     assert!(through_front.status.success(), "{}", stderr(&through_front));

@@ -44,6 +44,16 @@ impl Single {
     }
 
     pub(crate) fn start_with(&mut self, command: &mut Command, flags: &[&str]) {
+        let mut process = self.spawn(command, flags);
+        run(eventually("the node is healthy", || {
+            assert!(process.child.try_wait().unwrap().is_none(), "{}", self.log());
+            std::future::ready(http(&self.metrics, "GET /health", "", "").status == 200)
+        }));
+        self.process = Some(process);
+    }
+
+    /// Stops the node, and starts another process without waiting for it.
+    pub(crate) fn spawn(&mut self, command: &mut Command, flags: &[&str]) -> Process {
         self.process = None;
         command.args(["--stop-with-stdin", "--data-dir", &self.path("data")]);
         for (flag, address) in [
@@ -56,12 +66,7 @@ impl Single {
             command.arg(format!("--{flag}=http://{address}"));
         }
         let log = std::fs::File::create(self.path("log")).unwrap();
-        let mut child = command.args(flags).stdin(Stdio::piped()).stderr(log).spawn().unwrap();
-        run(eventually("the node is healthy", || {
-            assert!(child.try_wait().unwrap().is_none(), "{}", self.log());
-            std::future::ready(http(&self.metrics, "GET /health", "", "").status == 200)
-        }));
-        self.process = Some(Process { child });
+        Process { child: command.args(flags).stdin(Stdio::piped()).stderr(log).spawn().unwrap() }
     }
 
     /// Calls the JSON gateway.
