@@ -28,7 +28,7 @@ const TIMER: u8 = 4;
 const FORMAT_4_ENTRY: u8 = 5;
 
 /// What a member asks another one to do, usually the leader.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request<'a> {
     /// Append this to the log, and answer when it is applied.
     #[serde(borrow)]
@@ -62,7 +62,7 @@ impl<'a> Request<'a> {
 }
 
 /// What an entry does.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Body<'a> {
     /// Opens the session of a member's process.
     Open {

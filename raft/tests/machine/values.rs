@@ -370,6 +370,47 @@ async fn a_member_stops_for_another_state_but_not_for_another_order_in_a_map() {
     assert!(refusal.contains("differs from that of a quorum"), "{refusal}");
 }
 
+/// Takes long to encode. The third member that applies a command gets another state.
+#[derive(Default, Clone, Deserialize)]
+struct SlowFlag(bool);
+
+impl Serialize for SlowFlag {
+    #[expect(clippy::disallowed_methods, reason = "a large state blocks its thread")]
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        std::thread::sleep(Duration::from_millis(600));
+        serializer.serialize_newtype_struct("SlowFlag", &self.0)
+    }
+}
+
+impl Machine for SlowFlag {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, (): (), _: &Context) {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        self.0 = CALLS.fetch_add(1, Ordering::Relaxed) == 2;
+    }
+}
+
+#[tokio::test]
+#[ignore = "ci tier"]
+async fn a_digest_that_outlasts_its_stream_is_compared() {
+    let cluster = Cluster::new();
+    let start = |id| {
+        let mut options = cluster.options(id);
+        options.raft.peer.connect_timeout = Duration::from_millis(500);
+        options.raft.snapshot_entries = 100;
+        Node::<SlowFlag>::start(options)
+    };
+    let nodes: [_; 3] = tokio::try_join!(start(1), start(2), start(3)).unwrap().into();
+    nodes[0].call(()).await.unwrap();
+    let stops = nodes.iter().map(|node| Box::pin(node.stopped()));
+    let first_to_stop = futures_util::future::select_all(stops);
+    let stopped = raft::clock::timeout(&RealClock, Duration::from_secs(30), first_to_stop).await;
+    let (reason, ..) = stopped.expect("the difference is not noticed");
+    assert!(reason.to_string().contains("this member's state at"), "{reason}");
+}
+
 #[tokio::test]
 #[ignore = "ci tier"]
 async fn an_idle_cluster_compares_once_while_a_member_is_down() {

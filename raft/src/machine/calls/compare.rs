@@ -74,6 +74,12 @@ pub(super) async fn digest(calls: &Calls, index: Index) -> Option<StateDigest> {
     let shared = Arc::clone(&calls.shared);
     let clock = Arc::clone(&calls.clock);
     let compute = move || {
+        // The leader asks again if its stream has broken meanwhile.
+        if let Some((at, Sample::Digest(digest))) = *shared.comparison.sample()
+            && at == index
+        {
+            return digest;
+        }
         let is_wanted =
             |(at, sample): &mut (Index, Sample)| *at == index && matches!(sample, Sample::State(_));
         let (_, Sample::State(mut state)) = shared.comparison.sample().take_if(is_wanted)? else {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Calls;
-use crate::clock::timeout;
+use crate::clock::{sleep, timeout};
 use crate::core::{NodeId, Reason, RequestError};
 use crate::machine::encoding::decode;
 use crate::machine::wire::{Reply, Request};
@@ -22,7 +22,20 @@ pub(in crate::machine) async fn version_of(calls: &Calls, member: NodeId, within
 }
 
 async fn ask_number(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
-    match timeout(&*calls.clock, within, calls.attempt(member, question)).await.ok()? {
+    // The transport gives up a stream on which no answer arrives for some seconds. A digest can take longer.
+    let asking = async {
+        loop {
+            match calls.attempt(member, question.clone()).await {
+                Err(RequestError::Unknown(Reason::LeadershipLost))
+                    if !crate::mutant!("slow-digest-dropped") =>
+                {
+                    sleep(&*calls.clock, SURVEY_PAUSE).await;
+                }
+                answer => return answer,
+            }
+        }
+    };
+    match timeout(&*calls.clock, within, asking).await.ok()? {
         Ok(Reply::Done(number)) => decode(&number).ok(),
         // Its release is older than the question, so it has version 1 and an old format. Nobody asks it for a digest: that needs format 4.
         Err(RequestError::NotDone(Reason::Encoding(_))) => Some(1),
