@@ -17,6 +17,7 @@ use crate::transport::support::Tasks;
 /// Tells those who [look](Prober::look) which disk is here, and refuses all others, until it is dropped. If the disk is that of a
 /// member, it says that this is about to recover its cluster.
 pub struct ProbeResponder {
+    address: String,
     handshakes: Arc<IncomingHandshakes>,
     accepted: Arc<Mutex<AcceptedNodes>>,
     _task: Tasks,
@@ -60,7 +61,12 @@ impl ProbeResponder {
                 });
             }
         });
-        Ok(Self { handshakes, accepted, _task: task })
+        Ok(Self { address: address.to_owned(), handshakes, accepted, _task: task })
+    }
+
+    /// Where it listens.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
     }
 
     /// Answers from now on that this node, which is in no cluster, has a restored backup.

@@ -10,11 +10,16 @@ use crate::disk::{File, read_despite_damage};
 /// The reason for a bad sector.
 pub(super) const UNREADABLE: &str = "it cannot be read";
 
+/// What has probably caused the failure of a disk call.
+fn suspect(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::NotFound { "path" } else { "disk" }
+}
+
 /// A snapshot cannot be written, read or accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// A disk call failed.
-    #[error("cannot {operation} {}: {source}; check the disk", .path.display())]
+    #[error("cannot {operation} {}: {source}; check the {}", .path.display(), suspect(.source))]
     Io {
         /// The operation that failed.
         operation: &'static str,

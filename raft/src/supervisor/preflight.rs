@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use futures_util::future::join;
+
 use super::PAUSE;
 use super::announcement::Announcement;
 use super::decide::{
@@ -19,6 +21,8 @@ use crate::identity::{self, Identity};
 pub struct Preflight {
     claim: RecoveryClaim,
     list: List,
+    /// Where the survivors have run. Only a twin counts there.
+    survivors_addresses: Vec<String>,
     options: StartOptions,
 }
 
@@ -33,10 +37,12 @@ impl Preflight {
     ) -> Self {
         let others = configuration.nodes.iter().filter(|(id, _)| !survivors.contains(id));
         let list = others.map(|(_, member)| (member.address.clone(), member.address.clone())).collect();
+        let of_survivors = configuration.nodes.iter().filter(|(id, _)| survivors.contains(id));
+        let survivors_addresses = of_survivors.map(|(_, member)| member.address.clone()).collect();
         let voters = [configuration.voters.clone(), configuration.voters_outgoing.clone()];
         let claim =
             RecoveryClaim { cluster, survivors, last, voters, learners: configuration.learners.clone() };
-        Self { claim, list, options: StartOptions::new(String::new()) }
+        Self { claim, list, survivors_addresses, options: StartOptions::new(String::new()) }
     }
 
     /// That of a member whose state cannot be rebuilt, so that any other claimant is better. It knows only its cluster's founders,
@@ -85,14 +91,21 @@ impl Preflight {
         prober: &Prober,
         responder: Option<&ProbeResponder>,
     ) -> Option<(Objection, bool)> {
-        let Self { claim, list, options } = self;
+        let Self { claim, list, mut survivors_addresses, options } = self;
+        // A command may work on copies from survivors that still run. Only a start takes the member's place.
+        survivors_addresses.retain(|address| responder.is_some_and(|it| it.address() != address));
+        if crate::mutant!("original-unprobed") {
+            survivors_addresses.clear();
+        }
         let mut life_cycle = LifeCycle::new(options);
         let addresses: Vec<String> = list.values().cloned().collect();
         loop {
-            let round = prober.probe_all(&addresses).await;
+            let (round, of_survivors) =
+                join(prober.probe_all(&addresses), prober.probe_all(&survivors_addresses)).await;
             let mut view = View::new(LocalState::Recovering(claim.clone()), list.clone(), round.peers());
-            // A command may work on copies from survivors that still run. Only a start takes the member's place.
-            view.twin = responder.and_then(|responder| twin_in(&round, &claim, &responder.context()));
+            if let Some(context) = responder.map(ProbeResponder::context) {
+                view.twin = [&round, &of_survivors].into_iter().find_map(|it| twin_in(it, &claim, &context));
+            }
             view.rejections = round.rejections;
             view.is_called = responder.is_some_and(ProbeResponder::is_called);
             match life_cycle.step(&view) {

@@ -117,6 +117,28 @@ async fn the_member_with_the_newest_backup_restores() {
 }
 
 #[tokio::test]
+#[ignore = "ci tier"]
+async fn a_copy_is_not_recovered_while_its_original_runs() {
+    let cluster = Cluster::of::<1>();
+    let original = cluster.start(1).await;
+    original.call("in both".to_owned()).await.unwrap();
+    original.shutdown().await;
+    let mut copy = cluster.options(1);
+    copy.raft.data_dir = cluster.dir.path().join("copy");
+    [copy.raft.listen] = addresses();
+    testkit::files::copy_folder(&cluster.options(1).raft.data_dir, &copy.raft.data_dir);
+    let original = cluster.start(1).await;
+    original.call("only here".to_owned()).await.unwrap();
+    let refused = Node::<Words>::recover(&copy).await.unwrap().apply().await;
+    assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+
+    // The original's address now leads to the copy itself.
+    original.shutdown().await;
+    copy.raft.listen = cluster.members[0].1.replace("127.0.0.1", "localhost");
+    Node::<Words>::recover(&copy).await.unwrap().apply().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_recovery_needs_a_lost_majority_and_uses_no_index_again() {
     let cluster = Cluster::new();
     let nodes = cluster.start_all().await;
