@@ -90,6 +90,8 @@ impl Peers {
     pub(crate) fn follow(&mut self, raft: &Raft, changed: bool) {
         self.held_off = unstored_newcomers(raft);
         self.transport.hold_off(self.held_off.clone());
+        let committed = raft.configuration_at(raft.commit());
+        self.transport.set_committed_member(committed.is_some_and(|it| it.has_ever_had(raft.status().id)));
         let reached = Reached { retained: retained(raft), removed: removed(raft) };
         if changed || reached != self.reached {
             let (configuration, removed) = (raft.configuration(), reached.removed.clone());

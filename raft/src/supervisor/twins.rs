@@ -174,10 +174,11 @@ impl Supervisor {
         for (address, location) in answers {
             match location {
                 Location::Here { has_leader, nonce } => found.twins.push(Twin { address, has_leader, nonce }),
-                Location::Elsewhere { by, .. } => found.other_members.push((by, address)),
                 Location::NoMember { .. } if mutant!("replaced-only-voter-writes") => {}
                 Location::NoMember { is_removed: true, .. } => found.removed_at = Some(address),
-                Location::NoMember { by, .. } => found.other_members.push((by, address)),
+                Location::Elsewhere { by, .. } | Location::NoMember { by, .. } => {
+                    found.other_members.extend(by.map(|by| (by, address)));
+                }
                 Location::Unknown => {}
             }
         }

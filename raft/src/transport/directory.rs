@@ -24,6 +24,8 @@ struct Entries {
     removed: BTreeSet<NodeId>,
     /// The members that may not join yet.
     held_off: BTreeSet<NodeId>,
+    /// See [`Members::is_committed_member`].
+    is_committed_member: bool,
     /// The queue to each peer, member or unknown.
     outboxes: BTreeMap<NodeId, Arc<Outbox>>,
     /// Invariant: none of them is a member.
@@ -96,6 +98,7 @@ impl Directory {
             incarnations,
             addresses: entries.addresses.clone(),
             removed: entries.removed.clone(),
+            is_committed_member: entries.is_committed_member,
             has_leader: entries.has_leader,
             last: entries.last,
             nonce: 0,
@@ -107,6 +110,10 @@ impl Directory {
 
     pub(super) fn hold_off(&self, newcomers: BTreeSet<NodeId>) {
         self.lock().held_off = newcomers;
+    }
+
+    pub(super) fn set_committed_member(&self, is_committed: bool) {
+        self.lock().is_committed_member = is_committed;
     }
 
     pub(super) fn set_leadership(&self, has_leader: bool, last: LogId) {

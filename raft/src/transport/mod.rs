@@ -434,6 +434,11 @@ impl Transport {
         self.shared.directory.set_leadership(has_leader, last);
     }
 
+    /// Sets whether this node knows that its own addition is committed.
+    pub(crate) fn set_committed_member(&self, is_committed: bool) {
+        self.shared.directory.set_committed_member(is_committed);
+    }
+
     /// Lets none of these members join, until the next call.
     pub(crate) fn hold_off(&self, newcomers: BTreeSet<NodeId>) {
         self.shared.directory.hold_off(newcomers);

@@ -21,7 +21,7 @@ pub(crate) struct Twin {
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) twins: Vec<Twin>,
-    /// Other members of the cluster, each with the address at which it has answered.
+    /// Other members of the cluster whose addition is committed, each with the address at which it has answered.
     pub(crate) other_members: Vec<(NodeId, String)>,
     /// The address of a member that has committed the removal of this one.
     pub(crate) removed_at: Option<String>,

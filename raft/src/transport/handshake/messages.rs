@@ -132,16 +132,18 @@ pub(crate) enum Answer {
 }
 
 /// What a node knows about the place of a member.
+///
+/// `by` is the node's own id, if it knows that its addition is committed. An addition that a new leader has overwritten is in no other log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Location {
     /// It does not run in that member's cluster.
     Unknown,
-    /// It is the member `by` of the same cluster, and dials that one at these addresses.
-    Elsewhere { by: NodeId, route: String },
+    /// It is in the same cluster, and dials that one at these addresses.
+    Elsewhere { by: Option<NodeId>, route: String },
     /// It is that member. The nonce is drawn at each start, so that a member knows its own answer.
     Here { has_leader: bool, nonce: u64 },
-    /// It is the member `by` of the same cluster, and its configuration lacks that one.
-    NoMember { by: NodeId, is_removed: bool },
+    /// It is in the same cluster, and its configuration lacks that one.
+    NoMember { by: Option<NodeId>, is_removed: bool },
 }
 
 /// The identity of the node at some address.

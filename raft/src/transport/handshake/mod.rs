@@ -74,6 +74,8 @@ pub(crate) struct Members {
     pub(crate) removed: BTreeSet<NodeId>,
     /// Whether one more unknown node may be accepted.
     pub(crate) accepts_unknown: bool,
+    /// Whether this node knows that its own addition is committed.
+    pub(crate) is_committed_member: bool,
     pub(crate) has_leader: bool,
     /// The last entry of this node's log, while it has no leader.
     pub(crate) last: Option<LogId>,
@@ -220,9 +222,10 @@ fn locate(local: &Identity, members: &Members, hello: &Hello) -> Location {
     if hello.member == local.member && hello.incarnation == local.incarnation {
         return Location::Here { has_leader: members.has_leader, nonce: members.nonce };
     }
+    let by = (members.is_committed_member || mutant!("uncommitted-member-believed")).then_some(local.member);
     match members.check(hello.member, hello.incarnation) {
-        Ok(()) => Location::Elsewhere { by: local.member, route: members.route.clone() },
-        Err(refusal) => Location::NoMember { by: local.member, is_removed: refusal == Refusal::Removed },
+        Ok(()) => Location::Elsewhere { by, route: members.route.clone() },
+        Err(refusal) => Location::NoMember { by, is_removed: refusal == Refusal::Removed },
     }
 }
 

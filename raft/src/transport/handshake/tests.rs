@@ -27,6 +27,7 @@ fn members() -> Members {
         addresses: [("n3".to_owned(), NodeId(3)), ("n4".to_owned(), NodeId(4))].into(),
         removed: [NodeId(8)].into(),
         accepts_unknown: true,
+        is_committed_member: true,
         route: String::new(),
     }
 }
@@ -73,6 +74,16 @@ fn both_peers_accept_the_handshake() {
         for known in [22, 0] {
             assert_eq!(check_accept(77, NodeId(2), known, &answer), Ok(()));
         }
+    }
+}
+
+#[test]
+fn a_node_whose_addition_may_be_overwritten_names_no_id() {
+    let asked = Hello { member: NodeId(9), purpose: Purpose::Locate, ..hello() };
+    for (is_committed_member, by) in [(true, Some(NodeId(2))), (false, None)] {
+        let accepted = AcceptedNodes::Formed(Members { is_committed_member, ..members() });
+        let answer = judge(&local(), &accepted, &asked, 1);
+        assert_eq!(answer, Answer::Located(Location::NoMember { by, is_removed: false }));
     }
 }
 
