@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::{Configuration, Message, MessageBody, NodeId, Raft, Term};
+use crate::core::{Configuration, Index, Message, MessageBody, NodeId, Raft, Term};
 use crate::outdated_log::is_only_voter;
 use crate::snapshot::SnapshotFile;
 use crate::transport::{PeerState, Transport};
@@ -90,8 +90,7 @@ impl Peers {
     pub(crate) fn follow(&mut self, raft: &Raft, changed: bool) {
         self.held_off = unstored_newcomers(raft);
         self.transport.hold_off(self.held_off.clone());
-        let committed = raft.configuration_at(raft.commit());
-        self.transport.set_committed_member(committed.is_some_and(|it| it.has_ever_had(raft.status().id)));
+        self.transport.set_committed_member(is_own_addition_committed(raft));
         let reached = Reached { retained: retained(raft), removed: removed(raft) };
         if changed || reached != self.reached {
             let (configuration, removed) = (raft.configuration(), reached.removed.clone());
@@ -158,6 +157,14 @@ fn retained(raft: &Raft) -> BTreeSet<NodeId> {
     retained
 }
 
+/// A restart forgets the commit index. But a leader begins a change only when the one before is committed, so every configuration in the
+/// log but the newest is.
+fn is_own_addition_committed(raft: &Raft) -> bool {
+    let before_newest = Index(raft.configuration_index().0.saturating_sub(1));
+    let committed = raft.configuration_at(raft.commit().max(before_newest));
+    committed.is_some_and(|configuration| configuration.has_ever_had(raft.status().id))
+}
+
 /// The members that the only voter has added by entries which are not on its disk yet. They must not join before that.
 ///
 /// After a crash, the only voter would not know them. It would take them for proof that its directory is an old one, and halt.
@@ -191,6 +198,14 @@ mod tests {
             "the committed configuration still has it"
         );
         assert_eq!(retained(&booted(&log, 2)), BTreeSet::new());
+    }
+
+    #[test]
+    fn a_later_change_shows_that_an_addition_is_committed() {
+        let log = [of(&[2]), joint(&[1, 2], &[2]), of(&[1, 2])];
+        assert!(!is_own_addition_committed(&booted(&log[..2], 1)), "it may still be overwritten");
+        assert!(is_own_addition_committed(&booted(&log[..2], 2)));
+        assert!(is_own_addition_committed(&booted(&log, 1)));
     }
 
     #[test]

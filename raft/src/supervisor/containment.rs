@@ -25,7 +25,7 @@ pub struct Fingerprints {
 
 impl Fingerprints {
     /// Leaves out the entries after the last one that a recovery has `kept`. [`is_contained`] judges those.
-    pub(super) fn up_to(self, kept: LogId) -> Self {
+    pub(super) fn without_later_than(self, kept: LogId) -> Self {
         Self { outline: self.outline.without_later_than(kept), ..self }
     }
 
@@ -231,6 +231,6 @@ mod tests {
         let long = History::default();
         long.jump_to(LogId::new(1, 100));
         let own = Fingerprints { outline: long.outline(), entry_to_confirm: None };
-        assert!(own.up_to(kept).contradicts(&recovered.outline()));
+        assert!(own.without_later_than(kept).contradicts(&recovered.outline()));
     }
 }

@@ -92,10 +92,12 @@ impl Preflight {
         responder: Option<&ProbeResponder>,
     ) -> Option<(Objection, bool)> {
         let Self { claim, list, mut survivors_addresses, options } = self;
-        // A command may work on copies from survivors that still run. Only a start takes the member's place.
-        survivors_addresses.retain(|address| responder.is_some_and(|it| it.address() != address));
-        if crate::mutant!("original-unprobed") {
-            survivors_addresses.clear();
+        match responder {
+            Some(responder) if !crate::mutant!("original-unprobed") => {
+                survivors_addresses.retain(|address| address != responder.address());
+            }
+            // A command may work on copies from survivors that still run. Only a start takes the member's place.
+            _ => survivors_addresses.clear(),
         }
         let mut life_cycle = LifeCycle::new(options);
         let addresses: Vec<String> = list.values().cloned().collect();

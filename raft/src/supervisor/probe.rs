@@ -172,7 +172,7 @@ impl Supervisor {
             if peer.contains_own && !crate::mutant!("forked-copy-contained") {
                 match self.fingerprints(peer).await {
                     Ok(fingerprints) => {
-                        let kept = fingerprints.up_to(parent.kept);
+                        let kept = fingerprints.without_later_than(parent.kept);
                         peer.has_other_history = kept.contradicts(&peer.outline);
                         peer.lone_writes = kept.lone_writes_in(&peer.outline);
                     }

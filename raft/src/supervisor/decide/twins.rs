@@ -72,7 +72,7 @@ pub(crate) fn first_write_beside(
 }
 
 /// The disk of a cluster's first member is put back to the time before the others joined. It would lead alone, beside their majority.
-/// The only voter has made every change of members itself. So a member that it has never heard of proves that its directory is outdated,
+/// The only voter has made every change of members itself. So a committed member that it has never heard of proves that its directory is outdated,
 /// and so does one that knows of its removal.
 pub(crate) fn outdated_only_voter(
     found: &Findings,

@@ -262,6 +262,7 @@ pub struct ProbedPeer {
     pub outline: Outline,
     /// Whether that contradicts what the member that probes has committed.
     pub has_other_history: bool,
+    /// Whether it has the writes that the member which probes has taken as the only voter.
     pub(crate) lone_writes: LoneWrites,
     /// Whether it says *removed*, and its committed entries end before those of the member that probes.
     pub(crate) has_committed_less: bool,
