@@ -353,7 +353,7 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
 
 fn why_closed(plan: &Plan) -> &'static str {
     if kv::internal::had_way_back(plan) {
-        "`cut back` was under way, so etcd may lack the last writes; the new cluster takes none until `raftkv promote`"
+        "a cut or `cut back` was under way, so etcd may lack the last writes; the new cluster takes none until `raftkv promote`"
     } else {
         "another store takes the writes; the new cluster takes none until `raftkv promote`"
     }

@@ -132,7 +132,8 @@ impl fmt::Display for Obstacle {
             Self::FrontHolds => "has a front that holds its clients",
             Self::AwaitsUsers => {
                 "refuses all clients until it can store that its source has enabled authentication. A copy that follows no more \
-                 never can: to read or promote it, move the clients of its fronts back to the source, and start it without --source and --front"
+                 never can: to read or promote it, move the clients of its fronts back to the source, and start all its members without --source \
+                 and --front"
             }
             Self::SourceFailing => "has a problem with its source",
             Self::ValuesDamaged => "repairs damaged values",

@@ -112,12 +112,23 @@ impl Follower {
         let jump_end = if is_restored { view.compacted } else { view.state.gap_end };
         let uncopied = first_uncopied(jump_end, session.revision);
         let advice = how_to_list_writes(session.endpoint.name(), uncopied.unwrap_or(session.revision + 1));
-        let lacking = format!(
-            "the source has writes that this cluster lacks; {advice}. Take what you need, and stop the source"
-        );
+        let has_gone_back = !is_restored && is_before_jump(jump_end, session.revision);
+        let lacking = if has_gone_back {
+            format!(
+                "this cluster had stopped following before its promotion, so the source may have writes that it lacks. They begin after \
+                 the revision of the backup or recovery that ended the following; from there, `etcdctl --endpoints={} watch --prefix '' \
+                 --rev=REVISION` shows them. Take what you need, and stop the source",
+                session.endpoint.name()
+            )
+        } else {
+            format!(
+                "the source has writes that this cluster lacks; {advice}. If it was restored from a backup, they begin after that \
+                 backup's revision instead. Take what you need, and stop the source"
+            )
+        };
         let (_call, mut responses) =
             open_watch(session, session.revision + 1, &[FilterType::Nodelete]).await?;
-        let mut lacks_writes = uncopied.is_some();
+        let mut lacks_writes = uncopied.is_some() || has_gone_back;
         if lacks_writes {
             self.note_split_brain(lacking.clone());
         }
@@ -161,6 +172,12 @@ fn first_uncopied(gap_end: Revision, theirs: Revision) -> Option<Revision> {
     ((first..gap_end).contains(&theirs) && !raft::mutant!("skipped-writes-unreported")).then_some(first)
 }
 
+/// Whether a source with keys is below the revision from which a forced promotion has jumped. Then the source has gone back, or a recovery has
+/// raised this cluster's revision. So the two revisions do not tell what only the source has.
+fn is_before_jump(gap_end: Revision, theirs: Revision) -> bool {
+    gap_end.checked_sub(REVISION_BUMP).is_some_and(|forced_at| (2..forced_at).contains(&theirs))
+}
+
 /// Advice for writes that only the source has, from revision `first` on.
 pub(super) fn how_to_list_writes(source: &str, first: u64) -> String {
     format!("`etcdctl --endpoints={source} watch --prefix '' --rev={first}` shows them")
@@ -186,5 +203,8 @@ mod tests {
         assert_eq!(first_uncopied(forced_at_9, 9), None);
         assert_eq!(first_uncopied(forced_at_9, forced_at_9 + 5), None, "the source has made that jump");
         assert_eq!(first_uncopied(9, 12), None);
+        let before: Vec<Revision> = (0..20).filter(|theirs| is_before_jump(forced_at_9, *theirs)).collect();
+        assert_eq!(before, [2, 3, 4, 5, 6, 7, 8]);
+        assert!(!is_before_jump(9, 5));
     }
 }

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use kv::backup::REVISION_BUMP;
-use kv::follow::{Event, Step};
+use kv::follow::{Event, Phase, Step};
 use kv::internal::cluster_health::Reports;
 use kv::internal::health;
 use kv::server::{Api, FollowView};
@@ -24,7 +24,24 @@ const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so 
 const EMPTY_SOURCE: &str = "the source is empty, and waits for a source of its own. If that is this cluster, nothing is lost, and the \
     source follows it from now on. If it is a third store, neither gets its keys";
 
-/// Opens a cluster that neither follows nor takes writes.
+const NO_AUTHENTICATION: &str = "this cluster has no authentication, even if its source has enabled it since: whoever reaches a member \
+    or a front can then read and write all keys";
+
+/// A line of the plan for each member that has not answered.
+///
+/// A front cannot tell whether the other members are down or have taken over, and in the first case it must pass its clients. So it
+/// goes on until it finds the mark, which needs a source that both sides reach.
+fn warn_of_silent_members(api: &Api, answers: &Reports) -> Vec<String> {
+    let warn = |NodeId(id)| {
+        format!(
+            "member {id} does not answer. If it has a front, that may pass clients to the source until this cluster reaches either of \
+             the two, and their writes are not copied; so stop its process first, and do not start it before the others"
+        )
+    };
+    api.follow().members().into_iter().filter(|member| !answers.contains_key(member)).map(warn).collect()
+}
+
+/// Opens a cluster that neither follows nor takes writes. This member may run without the source and the front that others have.
 pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView) -> SwitchResponse {
     let loss = match view.state.fence {
         Some(fence) => format!(
@@ -36,7 +53,15 @@ pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView)
             view.state.failure
         ),
     };
-    force(api, request, vec![loss]).await
+    let mut plan = vec![loss];
+    plan.extend(warn_of_silent_members(api, &kv::internal::health_reports(api).await));
+    // A copy that has stopped following gets no more users.
+    if view.state.phase == Phase::Stranded
+        && !api.access().auth_of_member().await.is_ok_and(|auth| auth.is_enabled())
+    {
+        plan.push(NO_AUTHENTICATION.to_owned());
+    }
+    force(api, request, plan).await
 }
 
 /// `plan` says what is lost.
@@ -78,25 +103,7 @@ impl Follower {
                 self.set_mark(&other, request.turn + 1).await?;
             }
         }
-        let warnings = self.warn_of_silent_members(&kv::internal::health_reports(&self.api).await);
-        let mut response = reopen(&self.api, request, view).await;
-        response.lines.extend(warnings);
-        Ok(response)
-    }
-
-    /// A line of the plan for each member that has not answered.
-    ///
-    /// A front cannot tell whether the other members are down or have taken over, and in the first case it must pass its clients. So it
-    /// goes on until it finds the mark, which needs a source that both sides reach.
-    fn warn_of_silent_members(&self, answers: &Reports) -> Vec<String> {
-        let warn = |NodeId(id)| {
-            format!(
-                "member {id} does not answer. Its front may pass clients to the source until this cluster reaches either of the two, and \
-                 their writes are not copied; so stop its process first"
-            )
-        };
-        let silent = self.api.follow().members().into_iter().filter(|member| !answers.contains_key(member));
-        if self.setup.front.is_some() { silent.map(warn).collect() } else { Vec::new() }
+        Ok(reopen(&self.api, request, view).await)
     }
 
     /// Two empty sites that are each other's source wait for each other.
@@ -169,7 +176,9 @@ impl Follower {
                 "but the hashes DIFFERED at revision {at}, so this cluster may lack earlier writes too"
             ));
         }
-        plan.extend(self.warn_of_silent_members(&answers));
+        if self.setup.front.is_some() {
+            plan.extend(warn_of_silent_members(&self.api, &answers));
+        }
         if *self.wants_snapshot.borrow() {
             plan.push("this cluster was waiting for a snapshot, so it may lack the last changes of users and passwords".to_owned());
         }

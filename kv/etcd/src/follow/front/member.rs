@@ -63,8 +63,11 @@ impl Follower {
     /// While the source takes the writes, asks the cluster whether that is still so. A member that gets no answer may have missed a forced
     /// promotion, so it looks for the mark of one.
     async fn keep_clearance(&self, front: &Front, applied: Applied) -> Infallible {
+        if !applied.source_takes_writes {
+            return std::future::pending().await;
+        }
         let is_cleared = || front.gate().clearance == Clearance::ByCluster;
-        while applied.source_takes_writes {
+        loop {
             match self.api.follow().confirmed().await {
                 Ok(confirmed) => front.learn(News::Confirmed(self.applied(&confirmed))),
                 Err(_) if is_cleared() && self.has_missed_switch(applied.turn).await => {
@@ -74,7 +77,6 @@ impl Follower {
             }
             self.sleep(if is_cleared() { MARK_PAUSE } else { PAUSE }).await;
         }
-        std::future::pending().await
     }
 
     async fn has_missed_switch(&self, turn: u64) -> bool {
