@@ -21,7 +21,7 @@ use crate::identity::{self, Identity};
 pub struct Preflight {
     claim: RecoveryClaim,
     list: List,
-    /// Where the survivors have run. Only a twin counts there.
+    /// Where the survivors have run. Only a twin counts there, or a cluster that was recovered from theirs.
     survivors_addresses: Vec<String>,
     options: StartOptions,
 }
@@ -108,6 +108,7 @@ impl Preflight {
             if let Some(context) = responder.map(ProbeResponder::context) {
                 view.twin = [&round, &of_survivors].into_iter().find_map(|it| twin_in(it, &claim, &context));
             }
+            view.sights.extend(of_survivors.peers().into_iter().filter(|peer| peer.replaces(claim.cluster)));
             view.rejections = round.rejections;
             view.is_called = responder.is_some_and(ProbeResponder::is_called);
             match life_cycle.step(&view) {

@@ -104,7 +104,7 @@ impl Supervisor {
         self.backup_index.get().copied()
     }
 
-    /// Where the other members were before a recovery, if this is its first start.
+    /// Where the members were before a recovery, if this is its first start.
     async fn former_peers(&self, own: &LocalState) -> Result<Vec<String>, StartError> {
         match own {
             LocalState::Member(member)

@@ -35,7 +35,8 @@ impl Supervisor {
         if self.halt_marker().await?.is_some() || mutant!("copy-serves") {
             return Ok(());
         }
-        let listed = self.listed_addresses().await;
+        let mut listed = self.listed_addresses().await;
+        listed.extend(address_of_lone_founder(&identity));
         if self.search(&identity, &listed, RESTART_TIMEOUT).await.twins.is_empty() {
             return Ok(());
         }
@@ -212,6 +213,14 @@ impl Supervisor {
     async fn listed_addresses(&self) -> BTreeSet<String> {
         self.list().await.unwrap_or_default().into_values().filter(|address| !address.is_empty()).collect()
     }
+}
+
+/// Where a member has begun a cluster by itself. It may still be the only voter. No other member could then tell a copy where it runs.
+fn address_of_lone_founder(identity: &Identity) -> Option<String> {
+    let founders = &identity.cluster.as_ref()?.members;
+    let own = founders.get(&identity.member)?;
+    (founders.len() == 1 && !own.address.is_empty() && !mutant!("original-unprobed"))
+        .then(|| own.address.clone())
 }
 
 fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {

@@ -123,19 +123,32 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
     let original = cluster.start(1).await;
     original.call("in both".to_owned()).await.unwrap();
     original.shutdown().await;
-    let mut copy = cluster.options(1);
-    copy.raft.data_dir = cluster.dir.path().join("copy");
-    [copy.raft.listen] = addresses();
-    testkit::files::copy_folder(&cluster.options(1).raft.data_dir, &copy.raft.data_dir);
+    let [elsewhere] = addresses();
+    let fresh_copy = |name| {
+        let options = Options::new(1, cluster.dir.path().join(name), [(1, elsewhere.clone())]);
+        testkit::files::copy_folder(&cluster.options(1).raft.data_dir, &options.raft.data_dir);
+        options
+    };
+    let [mut copy, plain, recovered, late] = ["copy", "plain", "recovered", "late"].map(fresh_copy);
+    Node::<Words>::recover(&recovered).await.unwrap().apply().await.unwrap();
     let original = cluster.start(1).await;
     original.call("only here".to_owned()).await.unwrap();
     let refused = Node::<Words>::recover(&copy).await.unwrap().apply().await;
     assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+    for other in [plain, recovered] {
+        assert!(Node::<Words>::start(other).await.is_err());
+    }
+    assert_eq!(original.call("still here".to_owned()).await.unwrap(), 3);
 
     // The original's address now leads to the copy itself.
     original.shutdown().await;
     copy.raft.listen = cluster.members[0].1.replace("127.0.0.1", "localhost");
     Node::<Words>::recover(&copy).await.unwrap().apply().await.unwrap();
+
+    let successor = Node::<Words>::start(copy).await.unwrap();
+    let refused = Node::<Words>::recover(&late).await.unwrap().apply().await;
+    assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+    successor.shutdown().await;
 }
 
 #[tokio::test]

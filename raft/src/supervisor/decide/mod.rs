@@ -437,8 +437,10 @@ mod tests {
         assert!(matches!(step(&[(4, true)]), Step::Refuse { objection: Objection::Led { .. }, .. }));
         assert_eq!(step(&[(4, false)]), Step::Recover, "a learner does not count");
         assert_ne!(step(&[(5, false)]), Step::Recover, "a successor is a majority with the survivor");
-        let called =
-            View { is_called: true, ..View::new(LocalState::Recovering(claim), List::new(), Vec::new()) };
+        let alone = View::new(LocalState::Recovering(claim), List::new(), Vec::new());
+        let first_step = LifeCycle::new(StartOptions::new(String::new())).step(&alone);
+        assert_eq!(first_step, Step::Listen, "members that it does not know may still call");
+        let called = View { is_called: true, ..alone };
         let mut life_cycle =
             LifeCycle::new(StartOptions { quiet_rounds: 0, ..StartOptions::new(String::new()) });
         assert!(matches!(life_cycle.step(&called), Step::Refuse { objection: Objection::Called, .. }));

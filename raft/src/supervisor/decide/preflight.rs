@@ -69,7 +69,8 @@ impl LifeCycle {
         if self.is_called_from_elsewhere(view) {
             return self.refuse_or_linger(Objection::Called);
         }
-        if self.is_quiet() || view.list.is_empty() { Step::Recover } else { Step::Listen }
+        // An only voter waits too. Its disk may be from before the others joined, and then only their calls show them.
+        if self.is_quiet() { Step::Recover } else { Step::Listen }
     }
 
     /// The survivors and those that have answered can elect a leader, so no recovery is needed.
