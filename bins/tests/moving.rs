@@ -384,6 +384,7 @@ fn the_mark_in_a_restored_source_holds_no_clients_after_the_way_back() {
     let silent = json!({"peerURLs": [format!("http://{}", old.spare)], "isLearner": true});
     assert_eq!(node.post("cluster/member/add", "", &silent.to_string()).status, 200);
     expect(&node, "promote", 1, "does not answer. If it has a front");
+    expect(&node, "promote", 1, "to list the writes that only the source has");
     expect(&node, "promote --accept-loss", 0, "this cluster has no authentication");
     node.start(&[&flags[0], &flags[1]]);
     expect_front_listed(&node);

@@ -33,9 +33,9 @@ pub(super) fn to_new_cluster<D: Recoverable>(
     let origin = write(&rebuilt, dir, &staging)?;
     let known = rebuilt.configurations.iter().rev().find_map(|it| it.nodes.get(member));
     let known = known.or(survivor.record.members.get(member)).cloned().unwrap_or_default();
-    // Its own address is among them, because this directory may be a copy of one that still runs there.
-    let former = rebuilt.configurations.last().into_iter().flat_map(|it| it.nodes.values());
-    let former_peers: Vec<&str> = former.map(|node| node.address.as_str()).collect();
+    let others =
+        rebuilt.configurations.last().into_iter().flat_map(|it| &it.nodes).filter(|(id, _)| *id != member);
+    let former_peers: Vec<&str> = others.map(|(_, other)| other.address.as_str()).collect();
     datadir::former_peers::store(&**dir.disk(), dir.path(), &former_peers).map_err(failed(dir))?;
     let outline = survivor.outline(rebuilt.last).up_to(rebuilt.last);
     drop(rebuilt);

@@ -112,23 +112,23 @@ impl Follower {
         let jump_end = if is_restored { view.compacted } else { view.state.gap_end };
         let uncopied = first_uncopied(jump_end, session.revision);
         let advice = how_to_list_writes(session.endpoint.name(), uncopied.unwrap_or(session.revision + 1));
-        let has_gone_back = !is_restored && is_before_jump(jump_end, session.revision);
-        let lacking = if has_gone_back {
+        let is_below_copy = !is_restored && is_before_jump(jump_end, session.revision);
+        let lacking = if is_below_copy {
             format!(
-                "this cluster had stopped following before its promotion, so the source may have writes that it lacks. They begin after \
-                 the revision of the backup or recovery that ended the following; from there, `etcdctl --endpoints={} watch --prefix '' \
+                "the source was restored, or this cluster was recovered, so the source may have writes that this cluster lacks. They \
+                 begin after the revision of that backup or recovery; from there, `etcdctl --endpoints={} watch --prefix '' \
                  --rev=REVISION` shows them. Take what you need, and stop the source",
                 session.endpoint.name()
             )
         } else {
             format!(
-                "the source has writes that this cluster lacks; {advice}. If it was restored from a backup, they begin after that \
-                 backup's revision instead. Take what you need, and stop the source"
+                "the source has writes that this cluster lacks; {advice}. If it was restored, they begin at its first revision \
+                 after the restore instead. Take what you need, and stop the source"
             )
         };
         let (_call, mut responses) =
             open_watch(session, session.revision + 1, &[FilterType::Nodelete]).await?;
-        let mut lacks_writes = uncopied.is_some() || has_gone_back;
+        let mut lacks_writes = uncopied.is_some() || is_below_copy;
         if lacks_writes {
             self.note_split_brain(lacking.clone());
         }
@@ -175,7 +175,8 @@ fn first_uncopied(gap_end: Revision, theirs: Revision) -> Option<Revision> {
 /// Whether a source with keys is below the revision from which a forced promotion has jumped. Then the source has gone back, or a recovery has
 /// raised this cluster's revision. So the two revisions do not tell what only the source has.
 fn is_before_jump(gap_end: Revision, theirs: Revision) -> bool {
-    gap_end.checked_sub(REVISION_BUMP).is_some_and(|forced_at| (2..forced_at).contains(&theirs))
+    let has_writes = theirs > 1;
+    has_writes && gap_end.checked_sub(REVISION_BUMP).is_some_and(|forced_at| theirs < forced_at)
 }
 
 /// Advice for writes that only the source has, from revision `first` on.

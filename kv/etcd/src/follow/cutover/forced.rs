@@ -24,8 +24,14 @@ const OLD_PASSWORDS: &str = "etcd 3.4 does not tell when a password changes, so 
 const EMPTY_SOURCE: &str = "the source is empty, and waits for a source of its own. If that is this cluster, nothing is lost, and the \
     source follows it from now on. If it is a third store, neither gets its keys";
 
-const NO_AUTHENTICATION: &str = "this cluster has no authentication, even if its source has enabled it since: whoever reaches a member \
-    or a front can then read and write all keys";
+const NO_AUTHENTICATION: &str = "this cluster has no authentication, even if the other side has enabled it since: whoever reaches a \
+    member or a front can then read and write all keys";
+
+const OLD_USERS: &str = "this cluster lacks the other side's later changes of users, passwords and roles: a user that was deleted there \
+    works again here, and so does an old password. Repeat those changes";
+
+const WRITES_IN_SOURCE: &str = "to list the writes that only the source has, run `etcdctl watch --prefix '' --rev=REVISION` there. \
+    REVISION is the first one after its restore, which counts --bump-revision, or after this cluster's recovery";
 
 /// A line of the plan for each member that has not answered.
 ///
@@ -55,11 +61,8 @@ pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView)
     };
     let mut plan = vec![loss];
     plan.extend(warn_of_silent_members(api, &kv::internal::health_reports(api).await));
-    // A copy that has stopped following gets no more users.
-    if view.state.phase == Phase::Stranded
-        && !api.access().auth_of_member().await.is_ok_and(|auth| auth.is_enabled())
-    {
-        plan.push(NO_AUTHENTICATION.to_owned());
+    if view.state.phase == Phase::Stranded {
+        plan.push(WRITES_IN_SOURCE.to_owned());
     }
     force(api, request, plan).await
 }
@@ -70,6 +73,8 @@ async fn force(api: &Api, request: SwitchRequest, mut plan: Vec<String>) -> Swit
         "the revision jumps by {REVISION_BUMP}, so all watches end and clients read their keys again"
     ));
     plan.push("the other side is not closed to writes: stop it, or keep its clients away from it".to_owned());
+    let is_open_to_all = api.access().auth_of_member().await.is_ok_and(|auth| !auth.is_enabled());
+    plan.push(if is_open_to_all { NO_AUTHENTICATION } else { OLD_USERS }.to_owned());
     if api.follow().view().is_some_and(|view| may_have_old_passwords(&view)) {
         plan.push(OLD_PASSWORDS.to_owned());
     }
