@@ -93,11 +93,10 @@ impl Preflight {
     ) -> Option<(Objection, bool)> {
         let Self { claim, list, mut survivors_addresses, options } = self;
         match responder {
-            Some(responder) if !crate::mutant!("original-unprobed") => {
-                survivors_addresses.retain(|address| address != responder.address());
-            }
+            Some(_) if crate::mutant!("original-unprobed") => survivors_addresses.clear(),
+            Some(responder) => survivors_addresses.retain(|address| address != responder.address()),
             // A command may work on copies from survivors that still run. Only a start takes the member's place.
-            _ => survivors_addresses.clear(),
+            None => survivors_addresses.clear(),
         }
         let mut life_cycle = LifeCycle::new(options);
         let addresses: Vec<String> = list.values().cloned().collect();

@@ -49,11 +49,15 @@ impl Supervisor {
                 timeout = member.is_ordinary_restart().then_some(RESTART_TIMEOUT);
             }
             also.retain(|address| !list.values().any(|listed| overlap(listed, address)));
-            let former_peers = self.former_peers(&own).await?;
+            let mut former_peers = self.former_peers(&own).await?;
+            let former_address = address_before_recovery(&own, identity.as_ref());
+            former_peers.extend(former_address.clone());
             also.extend(former_peers.iter().cloned());
             let addresses: BTreeSet<&String> =
                 list.values().chain(&also).filter(|it| *it != self.own_address(&list)).collect();
-            let round = self.probe(&addresses, &list, identity.as_ref(), timeout).await;
+            let mut round = self.probe(&addresses, &list, identity.as_ref(), timeout).await;
+            // A member that has moved must start, whatever has taken its old address.
+            round.rejections.retain(|address, _| Some(address) != former_address.as_ref());
             let answers = round.answers.into_iter();
             let mut peers: Vec<ProbedPeer> =
                 answers.map(|(peer, context)| self.with_context(peer, &context, &list)).collect();
@@ -104,7 +108,7 @@ impl Supervisor {
         self.backup_index.get().copied()
     }
 
-    /// Where the members were before a recovery, if this is its first start.
+    /// Where the other members were before a recovery, if this is its first start.
     async fn former_peers(&self, own: &LocalState) -> Result<Vec<String>, StartError> {
         match own {
             LocalState::Member(member)
@@ -261,4 +265,11 @@ impl Supervisor {
         let dir = Arc::clone(&self.dir);
         run_on(&*self.worker, move || job(&*dir)).await.unwrap_or_else(|| Err(io::Error::other(PANICKED)))
     }
+}
+
+/// Where a member was before a recovery, if this is its first start. The recovered directory may be a copy of one that still runs there.
+fn address_before_recovery(own: &LocalState, identity: Option<&Identity>) -> Option<String> {
+    let (LocalState::Member(member), Some(identity)) = (own, identity) else { return None };
+    let address = &identity.cluster.as_ref()?.members.get(&identity.member)?.address;
+    (member.is_unstarted_recovery() && !address.is_empty()).then(|| address.clone())
 }

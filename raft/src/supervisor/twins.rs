@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
 use super::decide::{
-    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside,
-    twin_in_the_cluster,
+    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, original_at_recorded_address,
+    outdated_only_voter, start_beside, twin_in_the_cluster,
 };
 use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
@@ -35,8 +35,7 @@ impl Supervisor {
         if self.halt_marker().await?.is_some() || mutant!("copy-serves") {
             return Ok(());
         }
-        let mut listed = self.listed_addresses().await;
-        listed.extend(address_of_lone_founder(&identity));
+        let listed = self.listed_addresses().await;
         if self.search(&identity, &listed, RESTART_TIMEOUT).await.twins.is_empty() {
             return Ok(());
         }
@@ -82,13 +81,32 @@ impl Supervisor {
         raft: &RaftHandle<R>,
     ) -> TwinVerdict {
         let mut verdict = TwinVerdict::Start;
-        if leads_alone(raft).await
-            && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
-        {
-            verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
+        if leads_alone(raft).await {
+            if let Some(conflict) = self.ask_at_recorded_address(raft).await {
+                verdict = TwinVerdict::Halt(conflict);
+            } else if let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await {
+                verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
+            }
         }
         self.voter_target.set_awaits_twin_search(!matches!(verdict, TwinVerdict::Start));
         verdict
+    }
+
+    /// Looks for the [original](original_at_recorded_address) at the address that the configuration has for this member, unless that is listed.
+    async fn ask_at_recorded_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<Conflict> {
+        let recorded = raft.membership().borrow().configuration.nodes.get(&raft.id())?.address.clone();
+        let is_listed =
+            self.listed_addresses().await.iter().any(|listed| address::overlap(listed, &recorded));
+        if recorded.is_empty() || is_listed {
+            return None;
+        }
+        let (identity, cluster) = self.member_identity().await?;
+        let probing = clock::timeout(&*self.clock, RESTART_TIMEOUT, self.prober.probe(&recorded, None));
+        let addresses = BTreeSet::from([recorded.clone()]);
+        let (mut found, probed) = join(self.search(&identity, &addresses, RESTART_TIMEOUT), probing).await;
+        found.twins.retain(|twin| twin.nonce != raft.nonce());
+        let peer = probed.ok().and_then(Result::ok).map(|(peer, _context)| peer);
+        original_at_recorded_address(&found.twins, peer.as_ref(), cluster)
     }
 
     /// Twins that start cut off from each other pass the searches of a start, and so do those that start together in a larger cluster.
@@ -213,14 +231,6 @@ impl Supervisor {
     async fn listed_addresses(&self) -> BTreeSet<String> {
         self.list().await.unwrap_or_default().into_values().filter(|address| !address.is_empty()).collect()
     }
-}
-
-/// Where a member has begun a cluster by itself. It may still be the only voter. No other member could then tell a copy where it runs.
-fn address_of_lone_founder(identity: &Identity) -> Option<String> {
-    let founders = &identity.cluster.as_ref()?.members;
-    let own = founders.get(&identity.member)?;
-    (founders.len() == 1 && !own.address.is_empty() && !mutant!("original-unprobed"))
-        .then(|| own.address.clone())
 }
 
 fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {

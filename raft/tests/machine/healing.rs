@@ -129,14 +129,16 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
         testkit::files::copy_folder(&cluster.options(1).raft.data_dir, &options.raft.data_dir);
         options
     };
-    let [mut copy, plain, recovered, late] = ["copy", "plain", "recovered", "late"].map(fresh_copy);
+    let [mut copy, plain, recovered, late, unforced] =
+        ["copy", "plain", "recovered", "late", "unforced"].map(fresh_copy);
     Node::<Words>::recover(&recovered).await.unwrap().apply().await.unwrap();
     let original = cluster.start(1).await;
     original.call("only here".to_owned()).await.unwrap();
     let refused = Node::<Words>::recover(&copy).await.unwrap().apply().await;
     assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
-    for other in [plain, recovered] {
-        assert!(Node::<Words>::start(other).await.is_err());
+    for (other, cause) in [(plain, "from another copy"), (recovered, "has a majority and works")] {
+        let refused = Node::<Words>::start(other).await.err().map(|error| error.to_string());
+        assert!(refused.as_ref().is_some_and(|text| text.contains(cause)), "{refused:?}");
     }
     assert_eq!(original.call("still here".to_owned()).await.unwrap(), 3);
 
@@ -148,6 +150,8 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
     let successor = Node::<Words>::start(copy).await.unwrap();
     let refused = Node::<Words>::recover(&late).await.unwrap().apply().await;
     assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
+    let refused = Node::<Words>::start(unforced).await.err().map(|error| error.to_string());
+    assert!(refused.as_ref().is_some_and(|text| text.contains("comes from a recovery")), "{refused:?}");
     successor.shutdown().await;
 }
 

@@ -23,7 +23,7 @@ pub(in crate::machine) async fn version_of(calls: &Calls, member: NodeId, within
 
 async fn ask_number(calls: &Calls, member: NodeId, within: Duration, question: Request<'_>) -> Option<u32> {
     // The transport gives up a stream on which no answer arrives for some seconds, and reports that as `LeadershipLost`. A digest can take
-    // longer, and every question can be asked twice.
+    // longer, and these questions are idempotent.
     let asking = async {
         loop {
             match calls.attempt(member, question.clone()).await {

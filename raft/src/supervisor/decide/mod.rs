@@ -87,7 +87,8 @@ pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
 pub(crate) use twins::{
-    Findings, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
+    Findings, Twin, TwinVerdict, first_write_beside, original_at_recorded_address, outdated_only_voter,
+    start_beside, twin_in_the_cluster,
 };
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
