@@ -82,9 +82,10 @@ impl Supervisor {
     ) -> TwinVerdict {
         let mut verdict = TwinVerdict::Start;
         if leads_alone(raft).await {
-            if let Some(conflict) = self.ask_at_recorded_address(raft).await {
-                verdict = TwinVerdict::Halt(conflict);
-            } else if let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await {
+            verdict = self.ask_at_recorded_address(raft).await.unwrap_or(TwinVerdict::Start);
+            if matches!(verdict, TwinVerdict::Start)
+                && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
+            {
                 verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
             }
         }
@@ -93,11 +94,11 @@ impl Supervisor {
     }
 
     /// Looks for the [original](original_at_recorded_address) at the address that the configuration has for this member, unless that is listed.
-    async fn ask_at_recorded_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<Conflict> {
+    async fn ask_at_recorded_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<TwinVerdict> {
         let recorded = raft.membership().borrow().configuration.nodes.get(&raft.id())?.address.clone();
         let is_listed =
             self.listed_addresses().await.iter().any(|listed| address::overlap(listed, &recorded));
-        if recorded.is_empty() || is_listed {
+        if recorded.is_empty() || is_listed || mutant!("original-unprobed") {
             return None;
         }
         let (identity, cluster) = self.member_identity().await?;
@@ -106,7 +107,10 @@ impl Supervisor {
         let (mut found, probed) = join(self.search(&identity, &addresses, RESTART_TIMEOUT), probing).await;
         found.twins.retain(|twin| twin.nonce != raft.nonce());
         let peer = probed.ok().and_then(Result::ok).map(|(peer, _context)| peer);
-        original_at_recorded_address(&found.twins, peer.as_ref(), cluster)
+        Some(match original_at_recorded_address(&found.twins, peer.as_ref(), cluster) {
+            Some(conflict) => TwinVerdict::Halt(conflict),
+            None => first_write_beside(&found, &raft.membership().borrow().configuration, cluster),
+        })
     }
 
     /// Twins that start cut off from each other pass the searches of a start, and so do those that start together in a larger cluster.

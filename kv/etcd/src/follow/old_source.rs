@@ -116,7 +116,7 @@ impl Follower {
         let lacking = if is_below_copy {
             format!(
                 "the source was restored, or this cluster was recovered, so the source may have writes that this cluster lacks. They \
-                 begin after the revision of that backup or recovery; from there, `etcdctl --endpoints={} watch --prefix '' \
+                 begin after the last revision that the backup had, or the recovery kept; from there, `etcdctl --endpoints={} watch --prefix '' \
                  --rev=REVISION` shows them. Take what you need, and stop the source",
                 session.endpoint.name()
             )

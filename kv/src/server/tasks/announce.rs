@@ -59,7 +59,7 @@ impl Announcer<'_> {
     async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
         let (api, id) = (self.api, self.id);
         let membership = api.cluster().membership().await?;
-        // That search needs the old address, at which the original of a copy may still run.
+        // This member may be a copy. The search for its original needs the address that this would replace.
         if api.service.voter_target.get().is_some_and(|target| target.awaits_twin_search()) {
             return Ok(None);
         }

@@ -78,9 +78,6 @@ pub(crate) fn original_at_recorded_address(
     peer: Option<&ProbedPeer>,
     cluster: u128,
 ) -> Option<Conflict> {
-    if mutant!("original-unprobed") {
-        return None;
-    }
     match peer {
         Some(peer) if peer.replaces(cluster) && !peer.is_recovering => {
             Some(Conflict::of(Cause::Replaced, peer.cluster?, &[peer]))

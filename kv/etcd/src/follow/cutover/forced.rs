@@ -31,7 +31,8 @@ const OLD_USERS: &str = "this cluster lacks the other side's later changes of us
     works again here, and so does an old password. Repeat those changes";
 
 const WRITES_IN_SOURCE: &str = "to list the writes that only the source has, run `etcdctl watch --prefix '' --rev=REVISION` there. \
-    REVISION is the first one after its restore, which counts --bump-revision, or after this cluster's recovery";
+    If the source was restored, REVISION is the one with which it started again, plus one. If this cluster was recovered, it is \
+    the last one that the recovery kept, plus one";
 
 /// A line of the plan for each member that has not answered.
 ///
