@@ -24,7 +24,7 @@ use crate::{address, clock, mutant, outdated_log};
 /// The time between two searches, while the member runs.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long such a search waits for an answer. Unlike that of a start, it delays nothing.
+/// How long such a search waits for an answer. It is longer than that of an ordinary start, because it delays only a member that has moved.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Supervisor {
@@ -94,6 +94,8 @@ impl Supervisor {
     }
 
     /// Looks for the [original](original_at_recorded_address) at the address that the configuration has for this member, unless that is listed.
+    ///
+    /// It asks only once. Later, a twin there may as well be the old machine of a member that has moved, and must not halt that.
     async fn ask_at_recorded_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<TwinVerdict> {
         let recorded = raft.membership().borrow().configuration.nodes.get(&raft.id())?.address.clone();
         let is_listed =
@@ -102,9 +104,9 @@ impl Supervisor {
             return None;
         }
         let (identity, cluster) = self.member_identity().await?;
-        let probing = clock::timeout(&*self.clock, RESTART_TIMEOUT, self.prober.probe(&recorded, None));
+        let probing = clock::timeout(&*self.clock, SEARCH_TIMEOUT, self.prober.probe(&recorded, None));
         let addresses = BTreeSet::from([recorded.clone()]);
-        let (mut found, probed) = join(self.search(&identity, &addresses, RESTART_TIMEOUT), probing).await;
+        let (mut found, probed) = join(self.search(&identity, &addresses, SEARCH_TIMEOUT), probing).await;
         found.twins.retain(|twin| twin.nonce != raft.nonce());
         let peer = probed.ok().and_then(Result::ok).map(|(peer, _context)| peer);
         Some(match original_at_recorded_address(&found.twins, peer.as_ref(), cluster) {
