@@ -542,17 +542,26 @@ impl<S: Service> Operator<'_, S> {
     /// A recovered member has halted beside the majority of its old cluster. Forcing it must not stop that majority either.
     async fn force_again(&mut self, recovered: usize, majority: &[usize]) -> Result<(), Failure> {
         let mut forced = vec![recovered];
-        match self.random.below(3) {
-            0 if S::HAS_FLAGS => forced.extend(majority),
-            // The first member of a cluster that has grown lists only itself.
-            1 if S::HAS_FLAGS => self.pods.set_list(recovered, pods::list_of_only(recovered)),
-            _ => {}
+        let variant = self.random.below(3);
+        if variant == 0 && S::HAS_FLAGS {
+            forced.extend(majority);
+        }
+        // The first member of a cluster that has grown lists only itself.
+        let lists_only_itself = variant == 1 && S::HAS_FLAGS;
+        if lists_only_itself {
+            self.pods.set_list(recovered, pods::list_of_only(recovered));
         }
         self.pods.allow_exit("majority");
         forced.iter().for_each(|pod| self.pods.stop(*pod));
         for &pod in &forced {
             self.pods.configure(pod, |it| it.is_forced = true);
             self.pods.start(pod);
+        }
+        if lists_only_itself {
+            // No call reaches it while it listens. Only its own probes of silent addresses last until the network is back.
+            self.cut_off(recovered, true);
+            self.pass(1_800 * MILLISECOND).await?;
+            self.cut_off(recovered, false);
         }
         self.pass(PATIENCE_NS).await?;
         self.pods.stop(recovered);
