@@ -293,7 +293,9 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
         Objection::Called => {
             "remove the flag, or correct the list. If the majority is really lost, `raftkv recover` ignores calls".to_owned()
         }
-        Objection::Twin { .. } => "stop that copy. Then recover only one, and start the other members with empty directories".to_owned(),
+        Objection::Twin { .. } => {
+            "that one may have writes which this directory lacks, so keep it and empty this one. Stop it only if you know that it is the older copy".to_owned()
+        }
         Objection::SurvivorAhead { .. } => {
             "remove the flag, and recover that member instead. If it cannot recover, stop it, and give both directories to `raftkv recover`".to_owned()
         }

@@ -15,6 +15,7 @@
 //! | `monitor` | notices a removal or a second cluster while the member runs |
 //! | `probe`, `containment` | what the others answer, and whether they have all writes of this disk |
 //! | `twins` | looks for another process with a copy of this data directory |
+//! | `original` | asks at an only voter's recorded address whether this directory is a copy |
 //! | `quarantine` | moves the files of a removed member aside |
 //! | `space_wait` | lets a marker or a quarantine wait for disk space |
 //! | `reconcile`, `growth` | with self-healing: the leader's changes of members, and readiness while the cluster is too small |
@@ -44,6 +45,7 @@ mod intent;
 mod list_watch;
 mod manual_join;
 pub(crate) mod monitor;
+mod original;
 mod preflight;
 mod prepare;
 mod probe;

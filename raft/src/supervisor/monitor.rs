@@ -71,6 +71,7 @@ impl Supervisor {
                 _ => Ending::Stopped(reason),
             },
             departure = Box::pin(self.must_leave(raft)) => Ending::Departs(departure),
+            conflict = Box::pin(self.until_original_returns(raft)) => Ending::Departs(Departure::Halt(conflict)),
             conflict = Box::pin(self.until_displaced(raft)) => Ending::Departs(Departure::Halt(conflict)),
             never = Box::pin(heal) => match never {},
         }

@@ -47,7 +47,11 @@ pub async fn run<P: Program>(
             started = Box::pin(start(&supervisor, &options, program)) => started?,
         };
         let raft = P::raft(&node).clone();
-        let verdict = Box::pin(supervisor.search_before_first_write(&raft)).await;
+        let verdict = tokio::select! {
+            biased;
+            verdict = Box::pin(supervisor.search_before_first_write(&raft)) => verdict,
+            () = &mut stop => return Ok(program.shut_down(node, StopCause::Requested).await),
+        };
         if !matches!(verdict, TwinVerdict::Start) {
             drop(raft);
             let reason = program.shut_down(node, StopCause::Departure).await;

@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 
 use super::decide::{
-    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, original_at_recorded_address,
-    outdated_only_voter, start_beside, twin_in_the_cluster,
+    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside,
+    twin_in_the_cluster,
 };
 use super::error::HealingError;
 use super::probe::RESTART_TIMEOUT;
@@ -22,10 +22,10 @@ use crate::transport::handshake::Location;
 use crate::{address, clock, mutant, outdated_log};
 
 /// The time between two searches, while the member runs.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long such a search waits for an answer. It is longer than that of an ordinary start, because it delays only a member that has moved.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a running member, or an only voter that asks at its recorded address, waits for an answer.
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Supervisor {
     /// Must come before the member listens. Whoever answers with its identity is then another process.
@@ -82,7 +82,7 @@ impl Supervisor {
     ) -> TwinVerdict {
         let mut verdict = TwinVerdict::Start;
         if leads_alone(raft).await {
-            verdict = self.ask_at_recorded_address(raft).await.unwrap_or(TwinVerdict::Start);
+            verdict = self.ask_for_original(raft).await;
             if matches!(verdict, TwinVerdict::Start)
                 && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
             {
@@ -91,28 +91,6 @@ impl Supervisor {
         }
         self.voter_target.set_awaits_twin_search(!matches!(verdict, TwinVerdict::Start));
         verdict
-    }
-
-    /// Looks for the [original](original_at_recorded_address) at the address that the configuration has for this member, unless that is listed.
-    ///
-    /// It asks only once. Later, a twin there may as well be the old machine of a member that has moved, and must not halt that.
-    async fn ask_at_recorded_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Option<TwinVerdict> {
-        let recorded = raft.membership().borrow().configuration.nodes.get(&raft.id())?.address.clone();
-        let is_listed =
-            self.listed_addresses().await.iter().any(|listed| address::overlap(listed, &recorded));
-        if recorded.is_empty() || is_listed || mutant!("original-unprobed") {
-            return None;
-        }
-        let (identity, cluster) = self.member_identity().await?;
-        let probing = clock::timeout(&*self.clock, SEARCH_TIMEOUT, self.prober.probe(&recorded, None));
-        let addresses = BTreeSet::from([recorded.clone()]);
-        let (mut found, probed) = join(self.search(&identity, &addresses, SEARCH_TIMEOUT), probing).await;
-        found.twins.retain(|twin| twin.nonce != raft.nonce());
-        let peer = probed.ok().and_then(Result::ok).map(|(peer, _context)| peer);
-        Some(match original_at_recorded_address(&found.twins, peer.as_ref(), cluster) {
-            Some(conflict) => TwinVerdict::Halt(conflict),
-            None => first_write_beside(&found, &raft.membership().borrow().configuration, cluster),
-        })
     }
 
     /// Twins that start cut off from each other pass the searches of a start, and so do those that start together in a larger cluster.
@@ -184,7 +162,12 @@ impl Supervisor {
         Some((found, cluster))
     }
 
-    async fn search(&self, own: &Identity, known: &BTreeSet<String>, timeout: Duration) -> Findings {
+    pub(super) async fn search(
+        &self,
+        own: &Identity,
+        known: &BTreeSet<String>,
+        timeout: Duration,
+    ) -> Findings {
         let mut answers = self.locate(own, known, timeout).await;
         let mut routes = BTreeSet::new();
         for (_, location) in &answers {
@@ -227,19 +210,19 @@ impl Supervisor {
     }
 
     /// The identity and its cluster. If the file is damaged, the node reports or repairs that.
-    async fn member_identity(&self) -> Option<(Identity, u128)> {
+    pub(super) async fn member_identity(&self) -> Option<(Identity, u128)> {
         let identity = self.identity().await.ok()??;
         let cluster = identity.cluster.as_ref()?.cluster;
         Some((identity, cluster))
     }
 
     /// If the list cannot be read, the next round of probes reports that.
-    async fn listed_addresses(&self) -> BTreeSet<String> {
+    pub(super) async fn listed_addresses(&self) -> BTreeSet<String> {
         self.list().await.unwrap_or_default().into_values().filter(|address| !address.is_empty()).collect()
     }
 }
 
-fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {
+pub(super) fn is_only_voter<R: Send + 'static>(raft: &RaftHandle<R>) -> bool {
     outdated_log::is_only_voter(&raft.membership().borrow().configuration, raft.id())
 }
 

@@ -131,7 +131,11 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
     };
     let [mut copy, plain, recovered, late, unforced] =
         ["copy", "plain", "recovered", "late", "unforced"].map(fresh_copy);
-    Node::<Words>::recover(&recovered).await.unwrap().apply().await.unwrap();
+    // Chance decides how two recoveries of one cluster rank.
+    let siblings = ["a", "b", "c", "d"].map(fresh_copy);
+    for options in siblings.iter().chain([&recovered]) {
+        Node::<Words>::recover(options).await.unwrap().apply().await.unwrap();
+    }
     let original = cluster.start(1).await;
     original.call("only here".to_owned()).await.unwrap();
     let refused = Node::<Words>::recover(&copy).await.unwrap().apply().await;
@@ -152,6 +156,10 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
     assert!(matches!(refused, Err(RecoveryError::Refused(_))), "{refused:?}");
     let refused = Node::<Words>::start(unforced).await.err().map(|error| error.to_string());
     assert!(refused.as_ref().is_some_and(|text| text.contains("comes from a recovery")), "{refused:?}");
+    for sibling in siblings {
+        let refused = Node::<Words>::start(sibling).await.err().map(|error| error.to_string());
+        assert!(refused.as_ref().is_some_and(|text| text.contains("another cluster")), "{refused:?}");
+    }
     successor.shutdown().await;
 }
 

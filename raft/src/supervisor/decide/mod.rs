@@ -15,6 +15,7 @@
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless an unlisted cluster calls, or it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
 //! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. The only voter searches again before its first write, and halts beside a member that it has never heard of. Its node does that too if such a member calls (`node/holds.rs`). |
+//! | an only voter's data, at a new address | `original` | It starts as a member that has moved, unless the same member answers at the recorded address. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
 //! | an order to recover | `recovery_request`, `preflight` | It acts once, and is refused beside a majority, a running survivor with a newer log, or a node that rejects its handshake. A forced member then exits, and ignores the flag after three refusals. Of several such members, the most up-to-date goes on. |
@@ -51,6 +52,7 @@ mod bootstrap;
 mod first_start;
 mod members;
 mod named_restore;
+mod original;
 mod preflight;
 mod recovery_request;
 mod role;
@@ -76,6 +78,7 @@ pub(crate) use first_start::{
 };
 pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
+pub(crate) use original::{OnlyVoter, beside_original};
 pub(crate) use recovery_request::{
     AfterRefusal, ExpectedOwner, REFUSALS_MAX, Verdict, after_refusal, after_refused_bootstrap,
     is_bootstrap_given_up, is_forced_to_bootstrap, is_wrong_volume, judge_request, marker_without_request,
@@ -87,8 +90,7 @@ pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
 pub(crate) use twins::{
-    Findings, Twin, TwinVerdict, first_write_beside, original_at_recorded_address, outdated_only_voter,
-    start_beside, twin_in_the_cluster,
+    Findings, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
 };
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,

@@ -5,7 +5,7 @@
 //! that the other has promised. So the one that already works in the cluster stays, whichever directory is the older one.
 //! If each is the only voter, both work. The first that finds the other halts then, and both may.
 
-use super::{Cause, Conflict, ProbedPeer};
+use super::{Cause, Conflict};
 use crate::core::{Configuration, NodeId};
 use crate::mutant;
 
@@ -68,21 +68,6 @@ pub(crate) fn first_write_beside(
             TwinVerdict::Refuse { address: twin.address.clone() }
         }
         _ => TwinVerdict::Start,
-    }
-}
-
-/// An only voter starts at another address than the one in its configuration. It has either moved, or is a copy, and no other member can
-/// tell it which. It is a copy if the original still answers there: as a twin, or as a `peer` whose cluster was recovered from its own.
-pub(crate) fn original_at_recorded_address(
-    twins: &[Twin],
-    peer: Option<&ProbedPeer>,
-    cluster: u128,
-) -> Option<Conflict> {
-    match peer {
-        Some(peer) if peer.replaces(cluster) && !peer.is_recovering => {
-            Some(Conflict::of(Cause::Replaced, peer.cluster?, &[peer]))
-        }
-        _ => twin_in_the_cluster(twins, cluster),
     }
 }
 

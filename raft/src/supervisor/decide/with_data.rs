@@ -98,7 +98,7 @@ fn while_stopped(own: &MemberState, view: &View, options: &StartOptions) -> Step
 }
 
 /// The old majority may have returned between a recovery and its first start. With a wrong certificate, this member would not see that.
-/// The view has no rejection from this member's own former address.
+/// A rejection at this member's own former address does not count, because a stranger may have that address now.
 fn unchecked_recovery(own: &MemberState, view: &View) -> Option<Objection> {
     let (address, error) = view.rejections.first_key_value()?;
     own.is_unstarted_recovery()

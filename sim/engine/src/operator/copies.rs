@@ -3,6 +3,7 @@
 use super::ledger::NOTHING_DISCARDED;
 use super::mistakes::CONFLICT;
 use super::{Operator, PATIENCE_NS, Service, pods};
+use crate::random::Random;
 use crate::report::Failure;
 
 const ONE_PROCESS: &str = "a member runs only once";
@@ -220,6 +221,9 @@ impl<S: Service> Operator<'_, S> {
         self.recover_first(&order)?;
         self.pods.swap_volume(twins[1], Some(self.pods.copy_volume(twins[0])));
         self.pods.allow_exit(COPY);
+        if Random::stream(self.context.seed, "a copy without its original's address").chance(300) {
+            return self.copy_with_own_list(twins[0], twins[1]).await;
+        }
 
         // Twins that are cut off both take writes, and the operator would have to choose between those.
         let is_cut_off = self.random.chance(400);
@@ -251,6 +255,42 @@ impl<S: Service> Operator<'_, S> {
         if has_halted(&own) {
             self.pods.stop(own);
             self.recover(&[own])?;
+        }
+        self.pods.set_clients(true);
+        self.start_all();
+        Ok(())
+    }
+
+    /// An only voter and its copy each list just themselves. Only the address in the copy's configuration leads to the original.
+    async fn copy_with_own_list(&mut self, original: usize, copy: usize) -> Result<(), Failure> {
+        for pod in [original, copy] {
+            self.pods.set_list(pod, pods::list_of_only(pod));
+        }
+        self.pods.start(original);
+        self.wait_for_leader(&[original]).await?;
+        self.pods.stop(original);
+        self.pods.swap_volume(copy, Some(self.pods.copy_volume(original)));
+        self.pods.start(original);
+        self.wait_for_leader(&[original]).await?;
+
+        if self.random.chance(500) {
+            self.pods.start(copy);
+            self.expect_no_start(original, copy).await?;
+        } else {
+            // It cannot tell yet that it has not moved. Writes that it takes meanwhile would be the operator's to choose.
+            self.pods.set_clients(false);
+            self.pass(PATIENCE_NS).await?;
+            self.cut_off(copy, true);
+            self.pods.start(copy);
+            self.wait_for_leader(&[copy]).await?;
+            self.cut_off(copy, false);
+            self.wait(ONE_PROCESS, || self.pods.halt_marker(copy).is_some()).await?;
+        }
+        self.expect_undisturbed(&[original])?;
+
+        self.wipe(&[copy]);
+        for pod in [original, copy] {
+            self.pods.set_list(pod, pods::list(self.size));
         }
         self.pods.set_clients(true);
         self.start_all();

@@ -558,9 +558,10 @@ impl<S: Service> Operator<'_, S> {
             self.pods.start(pod);
         }
         if lists_only_itself {
-            // No call reaches it while it listens. Only its own probes of silent addresses last until the network is back.
+            // It is cut off for longer than it listens for calls, so no call can refuse it. Its pending probes must find the majority.
+            const LONGER_THAN_PREFLIGHT_NS: u64 = 1_800 * MILLISECOND;
             self.cut_off(recovered, true);
-            self.pass(1_800 * MILLISECOND).await?;
+            self.pass(LONGER_THAN_PREFLIGHT_NS).await?;
             self.cut_off(recovered, false);
         }
         self.pass(PATIENCE_NS).await?;
