@@ -195,6 +195,11 @@ pub async fn is_ping_answered<R>(node: &RaftHandle<R>, peer: NodeId) -> bool {
     node.context.caller.is_ping_answered(peer).await
 }
 
+/// Returns when a node has asked this one to let it join, since the last call. Only one task may wait.
+pub async fn join_requested<R>(node: &RaftHandle<R>) {
+    node.context.caller.join_requested().await;
+}
+
 /// Whether `address` leads to this very node, which has this incarnation. A probe cannot tell it from a copy of its data directory.
 pub async fn is_own_address<R>(node: &RaftHandle<R>, incarnation: u64, address: &str) -> bool {
     let HandleContext { cluster, clock, net, options, caller, .. } = &*node.context;

@@ -148,6 +148,11 @@ impl Caller {
         self.shared.handshakes.last_caller()
     }
 
+    /// Returns when a node has asked to join since the last call.
+    pub(crate) async fn join_requested(&self) {
+        self.shared.handshakes.join_requested.notified().await;
+    }
+
     /// The record of this node's cluster.
     pub(crate) fn record(&self) -> &ClusterRecord {
         &self.shared.record

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{ReadHalf, WriteHalf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::PeerOptions;
 use super::handshake::{
@@ -37,6 +37,8 @@ pub(crate) struct IncomingHandshakes {
     log: LogLimiter,
     is_called: AtomicBool,
     last_caller: Mutex<Option<String>>,
+    /// Notified when a node asks to join.
+    pub(super) join_requested: Notify,
 }
 
 /// A connection before its handshake.
@@ -68,6 +70,7 @@ impl IncomingHandshakes {
             log: LogLimiter::default(),
             is_called: AtomicBool::new(false),
             last_caller: Mutex::default(),
+            join_requested: Notify::new(),
         }
     }
 
@@ -105,6 +108,9 @@ impl IncomingHandshakes {
     }
 
     fn note_call(&self, hello: &Hello) {
+        if hello.purpose == Purpose::Join {
+            self.join_requested.notify_one();
+        }
         let is_leaders_probe = hello.purpose == Purpose::Probe && hello.cluster.is_some();
         self.is_called.fetch_or(hello.purpose == Purpose::Messages || is_leaders_probe, Ordering::Relaxed);
         let is_own_cluster = self.local.cluster.as_ref().is_some_and(|it| Some(it.cluster) == hello.cluster);

@@ -14,7 +14,7 @@ use raft::core::{Change, Member, NodeId, RoleName};
 use crate::server::local::Attached;
 use crate::server::service::{Service, check_changes};
 
-/// The time between two attempts to reach the new members.
+/// The time between two attempts to reach the new members. A node that starts and asks to join ends it early.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Completes new members until the server is gone.
@@ -29,9 +29,12 @@ pub(crate) async fn run(service: Weak<Service>) {
         let Some(strong) = service.upgrade().filter(|service| !service.local.is_stopping()) else { return };
         let clock = Arc::clone(&strong.local.clock);
         let waits = strong.complete_new_members().await;
+        let raft = strong.local.node().map(|node| node.raft.clone());
         drop(strong);
-        if waits {
-            clock::sleep(&*clock, PAUSE).await;
+        if let Some(raft) = raft
+            && waits
+        {
+            let _ = clock::timeout(&*clock, PAUSE, raft::internal::join_requested(&raft)).await;
         } else if membership.changed().await.is_err() {
             return;
         }
