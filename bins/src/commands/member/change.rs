@@ -213,6 +213,23 @@ impl Changing {
         .await
     }
 
+    /// Waits until `id` answers reads. A member can vote before it has applied its log. Returns false after `wait`.
+    pub(super) async fn wait_for_reads(&self, id: NodeId, wait: Duration) -> Result<bool, Failure> {
+        let deadline = RealClock.now() + wait;
+        let answers = |view: &View| view.health().members.contains_key(&id);
+        while let Some(view) = self.wait(id, deadline.since(RealClock.now()), answers).await? {
+            let health = view.with_reports(&self.global).await.health();
+            if health.members.get(&id).is_some_and(|it| it.why_not_serving().is_none()) {
+                return Ok(true);
+            }
+            if RealClock.now() >= deadline {
+                break;
+            }
+            clock::sleep(&RealClock, POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
     /// Waits until `id` has caught up (§4.2.1), and knows whether its disk is large enough. The view has the members' reports.
     pub(super) async fn wait_for_learner(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
         let began = RealClock.now();

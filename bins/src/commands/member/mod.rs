@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use kv::client::NewMember;
 use kv::wire::{Contact, MemberRole};
+use raft::clock::{Clock, RealClock};
 use raft::core::{Change, Lease, Member, NodeId, Reason};
 use serde_json::json;
 
@@ -117,28 +118,26 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
         }
     }
     let view = add_learner(&changing, view, &args.member, !args.learner).await?;
-    match view.role(id) {
-        Some(MemberRole::Joining) => {}
-        Some(MemberRole::Learner) => {
-            changing.print_done(&format!("member {} is a learner", id.0)).await?;
-            return Ok(ExitCode::SUCCESS);
-        }
+    let wait = args.wait.wait;
+    let deadline = RealClock.now() + wait;
+    let role = match view.role(id) {
+        Some(MemberRole::Learner) => "a learner",
+        Some(MemberRole::Joining) if wait.is_zero() => "joining",
+        _ if wait.is_zero() => "a voter",
         _ => {
-            changing.print_done(&format!("member {} is a voter", id.0)).await?;
-            return Ok(ExitCode::SUCCESS);
+            if changing.wait_for_vote(id, wait).await?.is_none() {
+                return Err(changing.still_behind(id, "it becomes a voter as soon as it has").await);
+            }
+            if !changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
+                let text =
+                    format!("member {} votes, but does not answer reads yet; `raftkv status` says why", id.0);
+                return Err(Failure::Negative(text));
+            }
+            "a voter"
         }
-    }
-    if args.wait.wait == Duration::ZERO {
-        changing.print_done(&format!("member {} is joining", id.0)).await?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    match changing.wait_for_vote(id, args.wait.wait).await? {
-        Some(_) => {
-            changing.print_done(&format!("member {} is a voter", id.0)).await?;
-            Ok(ExitCode::SUCCESS)
-        }
-        None => Err(changing.still_behind(id, "it becomes a voter as soon as it has").await),
-    }
+    };
+    changing.print_done(&format!("member {} is {role}", id.0)).await?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
