@@ -49,6 +49,14 @@ fn all() -> MutexGuard<'static, Vec<Weak<Pinned>>> {
 
 /// The device and the inode at `path`; `None` if there is nothing.
 pub(super) fn inode(path: &Path) -> io::Result<Option<(u64, u64)>> {
+    // The log asks after each sync. Once a file's times were read, Linux gives its next write a new one, and must journal that.
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+        if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
+            return Ok(Some((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)));
+        }
+    }
     match std::fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         found => found.map(|file| Some((file.dev(), file.ino()))),
@@ -59,6 +67,13 @@ pub(super) fn pin(dir: &Path) -> Arc<Pinned> {
     let pinned = Arc::new(Pinned::new(dir));
     let mut all = all();
     all.retain(|other| other.strong_count() > 0);
+    // Each pin costs a system call for each check, and several parts of a node pin its data directory.
+    let is_same = |other: &Arc<Pinned>| {
+        other.path == pinned.path && other.inode.get().is_some() && other.inode == pinned.inode
+    };
+    if let Some(same) = all.iter().filter_map(Weak::upgrade).find(is_same) {
+        return same;
+    }
     all.push(Arc::downgrade(&pinned));
     pinned
 }
