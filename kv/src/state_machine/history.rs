@@ -118,6 +118,13 @@ impl History {
         }
     }
 
+    /// Like [`before`](Self::before), but reads no disk. Returns `None` if that would be needed.
+    pub(crate) fn before_in_memory(&self, key: &Bytes, revision: Revision) -> Option<Option<KeyValue>> {
+        let Some(stamp) = self.stamp_before(key, revision) else { return Some(None) };
+        let value = self.view.versions.cached_value(&stamp)?;
+        Some(Some(pair(key.clone(), &stamp, value)))
+    }
+
     /// Whether the state before a revision is readable.
     pub(crate) const fn has_state_before(&self, revision: Revision) -> bool {
         revision.saturating_sub(1) >= self.view.floor

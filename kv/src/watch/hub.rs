@@ -31,6 +31,8 @@ const CHANGES: usize = 1024;
 const FEW: usize = 256;
 /// The hub reads previous pairs of about this size before it passes them on. The worker looks at revisions with more.
 const PREVIOUS_BYTES_MAX: usize = 4 << 20;
+/// The hub's own task takes previous pairs of about this size from memory. It leaves the rest to the worker.
+const PREVIOUS_IN_MEMORY_BYTES_MAX: usize = 256 << 10;
 
 /// Serves all watchers of a member. Cheap to clone.
 #[derive(Clone)]
@@ -176,7 +178,7 @@ impl Inner {
     async fn find_events(self: &Arc<Self>) -> bool {
         let (mut previous, mut through_max) = (Previous::new(), Revision::MAX);
         let (history, after) = loop {
-            let (lacking, history, after) = match self.add_events(&previous, through_max) {
+            let (lacking, history, after) = match self.add_events(&mut previous, through_max) {
                 Next::Added { is_all } => return !is_all,
                 Next::Many { history, after } => break (history, after),
                 Next::Lacks { lacking, history, after, through } => {
@@ -247,8 +249,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Passes the next changes, up to a revision, to the watchers, if `previous` has all that they want to know.
-    fn add_events(&self, previous: &Previous, through_max: Revision) -> Next {
+    /// Passes the next changes, up to a revision, to the watchers, if the previous pairs that they want are in `previous` or in memory.
+    fn add_events(&self, previous: &mut Previous, through_max: Revision) -> Next {
         const NOTHING: Next = Next::Added { is_all: true };
         let mut state = self.lock();
         if state.groups.is_empty() || state.is_stopped {
@@ -273,7 +275,8 @@ impl Inner {
                     through = through_max;
                     changes.retain(|kv| kv.mod_revision <= through);
                 }
-                let lacking = state.groups.lacking(&changes, previous);
+                let mut lacking = state.groups.lacking(&changes, previous);
+                take_from_memory(&history, &mut lacking, previous);
                 if !lacking.is_empty() {
                     return Next::Lacks { lacking, history, after, through };
                 }
@@ -305,6 +308,20 @@ struct PreviousPairs {
     found: Previous,
     /// If the pairs are too large together, the first revision that lacks one.
     first_unread: Option<Revision>,
+}
+
+/// Moves changes from `lacking` to `previous` if their key is new or was written a moment ago. Waking the worker costs more than that.
+fn take_from_memory(history: &History, lacking: &mut Vec<(Bytes, Revision)>, previous: &mut Previous) {
+    let mut bytes = 0;
+    lacking.retain(|(key, revision)| {
+        if bytes >= raft::drawn!(PREVIOUS_IN_MEMORY_BYTES_MAX) {
+            return true;
+        }
+        let Some(before) = history.before_in_memory(key, *revision) else { return true };
+        bytes += before.as_ref().map_or(0, |pair| pair.value.len());
+        previous.insert((key.clone(), *revision), before);
+        false
+    });
 }
 
 /// Reads the previous pairs of some changes.
