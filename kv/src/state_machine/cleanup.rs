@@ -9,7 +9,7 @@
 //!
 //! When disk space is scarce, [fewer dead bytes](CleanupBudget::early_divisor) are enough for steps 2 and 3.
 //!
-//! Between these, the index is [saved](super::index_upkeep). The blocks that the start has skipped are verified last.
+//! Between these, the index is [saved](super::index_upkeep), and the engine is reopened, so that a start reads little. The blocks that the start has skipped are verified last.
 //!
 //! While the old store is copied, entries are still applied, and checkpoints are still written to it. The copy
 //! follows the order in which rows were written, so it reaches the new ones at the end. The last step copies the
@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use raft::internal::{SpaceNeeds, job_step};
 use raft::state_machine::{Cleanup, StateMachineError};
 
-use super::index_upkeep::IndexUpkeep;
+use super::index_upkeep::{IndexUpkeep, reopen_if_due};
 use super::meta::Meta;
 use super::open::begin_store;
 use super::space::{CleanupBudget, SpaceCounts};
@@ -244,6 +244,10 @@ impl StoreCleanup {
         if self.store_dir.values.remove_unused()? {
             return Ok(Some(self.step_bytes as u64));
         }
+        // A store that is being copied is soon removed.
+        if progress.copy.is_none() {
+            reopen_if_due(&versions.blocks, room.unreserved_bytes)?;
+        }
         if !progress.index.is_saving() && (progress.trim.is_some() || progress.trimmed < floor) {
             job_step("cleanup/trim-is-due");
             let bytes = progress.trim(&versions, floor);
@@ -349,7 +353,7 @@ impl StoreCleanup {
         if !fits || !is_due {
             return Ok(progress.give_up_copy("the disk has too little free space"));
         }
-        match self.copy(progress, versions, version) {
+        match self.copy(progress, versions, version, room) {
             // Something else has used up the space since it was measured.
             Err(error)
                 if error.source.kind() == io::ErrorKind::StorageFull && versions.blocks.is_unharmed() =>
@@ -415,6 +419,7 @@ impl StoreCleanup {
         progress: &mut Progress,
         versions: &Versions,
         version: ClusterVersion,
+        room: CleanupBudget,
     ) -> Result<u64, StoreError> {
         let copy = match &mut progress.copy {
             Some(copy) => copy,
@@ -426,6 +431,7 @@ impl StoreCleanup {
             }
         };
         let (bytes, is_complete) = copy.step(versions, self.step_bytes as u64)?;
+        reopen_if_due(&copy.blocks, room.unreserved_bytes)?;
         job_step("copy/rows-copied");
         if let Some(moved) = &mut copy.moved_bytes {
             if *moved == 0 || *moved % LOGGED_BYTES + bytes >= LOGGED_BYTES {

@@ -1,6 +1,7 @@
 //! Keeps the [saved index](crate::store::saved_index) fresh, and verifies the blocks that it has spared the start from reading.
+//! It also [reopens](reopen_if_due) the engine, for the sake of the next start too.
 //!
-//! Both are steps of the [cleanup](super::cleanup), so they run at its pace and never beside a checkpoint. The index is saved again
+//! These are steps of the [cleanup](super::cleanup), so they run at its pace and never beside a checkpoint. The index is saved again
 //! when the blocks have grown by the size of the last file. So saving writes about as much as the blocks take at most, and a
 //! start reads about twice the size of the index at most, however large the values are.
 
@@ -11,6 +12,26 @@ use crate::store::blocks::{Blocks, Coverage};
 use crate::store::row::Position;
 use crate::store::saved_index::{IndexFile, IndexWriter};
 use crate::store::versions::Versions;
+
+/// The engine is reopened when a start would replay this much, and this part of the store. A reopening takes time in proportion to the
+/// store too, so a large one is reopened less often.
+const REPLAY_BYTES_MIN: u64 = 32 << 20;
+const REPLAY_DIVISOR: u64 = 32;
+/// A reopening writes at most one segment of the engine and its page table, which is smaller than a replay.
+const SEGMENT_BYTES_MAX: u64 = 1 << 20;
+
+/// Bounds what the engine reads at the next start. Without the disk space for that, the start only takes longer.
+///
+/// Reads of blocks wait during a reopening. So a new store is reopened while it is filled, and not as a whole once it has readers.
+pub(super) fn reopen_if_due(blocks: &Blocks, spare_bytes: u64) -> Result<(), StoreError> {
+    let share_bytes = blocks.bytes() / REPLAY_DIVISOR;
+    let is_due = blocks.engine().replay_bytes() >= share_bytes.max(raft::drawn!(REPLAY_BYTES_MIN, 2_000));
+    let fits = spare_bytes >= share_bytes + SEGMENT_BYTES_MAX;
+    if is_due && fits && !raft::mutant!("replay-unbounded") {
+        blocks.engine().reopen()?;
+    }
+    Ok(())
+}
 
 /// The state of the saved index of one store.
 #[derive(Default)]

@@ -13,6 +13,7 @@ use raft::core::SnapshotMeta;
 use raft::snapshot::SnapshotReader;
 use raft::state_machine::{InstallJob, StateMachineError};
 
+use super::index_upkeep::reopen_if_due;
 use super::open::{Loaded, begin_store};
 use super::snapshot::{Head, Part, StateReader};
 use super::{KvStateMachine, checkpoint};
@@ -176,6 +177,8 @@ impl Filling {
             }
         }
         self.writer.write_run()?;
+        // The space for a load includes a margin, which is larger than what this writes.
+        reopen_if_due(&self.blocks, u64::MAX)?;
         Ok(true)
     }
 

@@ -166,6 +166,22 @@ impl Engine {
         store.reserve(bytes)
     }
 
+    /// How much a start would read beyond the usual, because it was written since the engine was last opened.
+    pub(crate) fn replay_bytes(&self) -> u64 {
+        match &self.opened {
+            Some(Opened::Sled(store)) => store.written_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Tries to bring [`replay_bytes`](Self::replay_bytes) to 0. Reads wait meanwhile, and no write may run.
+    pub(crate) fn reopen(&self) -> Result<(), StoreError> {
+        match &self.opened {
+            Some(Opened::Sled(store)) => self.watched(|_| store.reopen()),
+            _ => Ok(()),
+        }
+    }
+
     /// Makes all files of a new store durable.
     pub(crate) fn seal(&self) -> Result<(), StoreError> {
         match &self.opened {

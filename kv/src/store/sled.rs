@@ -23,6 +23,11 @@
 //! After a failed write, sled fails every later call. So the space at the end of its file is allocated before a checkpoint writes,
 //! and a full disk shows there instead.
 //!
+//! # The time to open
+//!
+//! sled saves its page table only while it opens, and the next opening reads everything that was written since. So a store that has
+//! been open for long is [reopened](SledStore::reopen) from time to time, and a start after a crash reads only the rest.
+//!
 //! # Speed and size
 //!
 //! A leaf of sled's tree is split when it has 17 rows. Then all of them are written again, and nine stay on the leaf.
@@ -37,8 +42,8 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError, RwLock, TryLockError};
 
 use bytes::Bytes;
 use raft::datadir;
@@ -58,6 +63,9 @@ const CACHE_BYTES_MIN: u64 = 256;
 const FREED_BYTES_MAX: u64 = 8 << 20;
 /// How often to try to lock a store. One that this process has just closed stays locked until sled's threads end.
 const LOCK_ATTEMPTS_MAX: u32 = 20_000;
+
+/// More files than sled has open at once while it opens.
+const FILES_TO_OPEN: usize = 16;
 
 /// sled removes pages from its cache only after 64 reads of the same group of pages, and there are 256 groups. So each row
 /// is read this many times more. Otherwise sled would keep every row that is read once.
@@ -155,9 +163,15 @@ impl SledOptions {
     fn store(&self, db: sled::Db, anchor: AnchoredDir, dir: PathBuf) -> SledStore {
         // 20 such rows, more than a leaf ever holds, fit into a quarter of a segment.
         let row_bytes_max = self.segment_bytes * 6 / 512;
-        let after_flush = self.after_flush.clone();
-        let segment_bytes = self.segment_bytes as u64;
-        SledStore { db, anchor, dir, segment_bytes, row_bytes_max, after_flush, incomplete: Mutex::default() }
+        SledStore {
+            db: RwLock::new(Some(db)),
+            anchor,
+            dir,
+            options: self.clone(),
+            row_bytes_max,
+            written_bytes: AtomicU64::new(0),
+            incomplete: Mutex::default(),
+        }
     }
 
     /// Creates an empty store.
@@ -256,6 +270,10 @@ fn are_settings(path: &Path) -> bool {
     segment_bytes.is_some_and(usize::is_power_of_two) && lines.eq(["use_compression: false", "version: 0.34"])
 }
 
+fn limit_cache(db: &sled::Db, key: &[u8]) -> sled::Result<()> {
+    (0..EXTRA_READS).try_for_each(|_| db.contains_key(key).map(drop))
+}
+
 fn sync_path(path: &Path) -> Result<(), StoreError> {
     let synced = File::open(path).and_then(|file| file.sync_all());
     synced.map_err(|e| StoreError::io(format!("sync {}", path.display()), e))
@@ -289,13 +307,15 @@ fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
 
 /// An open sled store.
 pub(crate) struct SledStore {
-    db: sled::Db,
+    /// `None` while it is reopened, and after that has failed.
+    db: RwLock<Option<sled::Db>>,
     /// The directory as sled knows it. It is dropped after `db`.
     anchor: AnchoredDir,
     dir: PathBuf,
-    segment_bytes: u64,
+    options: SledOptions,
     row_bytes_max: usize,
-    after_flush: Option<AfterFlush>,
+    /// The size of the rows that were written since sled was opened.
+    written_bytes: AtomicU64,
     /// Until the store is sealed.
     incomplete: Mutex<Option<power_safe::Incomplete>>,
 }
@@ -305,16 +325,52 @@ impl SledStore {
         failure(&self.dir, what, error)
     }
 
+    /// Makes calls of sled. They wait while it is reopened. `what` names them in an error.
+    fn with_db<T>(
+        &self,
+        what: &str,
+        calls: impl FnOnce(&sled::Db) -> sled::Result<T>,
+    ) -> Result<T, StoreError> {
+        let db = self.db.read().unwrap_or_else(PoisonError::into_inner);
+        let closed = || Err(io::Error::other("it could not be reopened").into());
+        db.as_ref().map_or_else(closed, calls).map_err(|error| self.fail(what, error))
+    }
+
+    /// What the next opening would have to read.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Closes and opens sled, which saves its page table. Does nothing while it is read, or if the process is short of file descriptors.
+    /// No write may run. After an error, all calls fail.
+    pub(super) fn reopen(&self) -> Result<(), StoreError> {
+        let spare_files: io::Result<Vec<File>> =
+            (0..FILES_TO_OPEN).map(|_| File::open(self.anchor.path())).collect();
+        let mut db = match self.db.try_write() {
+            Ok(db) if spare_files.is_ok() => db,
+            Err(TryLockError::Poisoned(_)) => {
+                return Err(self.fail("reopen", io::Error::other("sled has panicked").into()));
+            }
+            Ok(_) | Err(TryLockError::WouldBlock) => return Ok(()),
+        };
+        *db = None;
+        drop(spare_files);
+        *db = Some(open_db(self.anchor.path(), &self.options).map_err(|error| self.fail("reopen", error))?);
+        self.written_bytes.store(0, Ordering::Relaxed);
+        raft::sometimes!("store/reopened");
+        Ok(())
+    }
+
     /// sled writes in the background. Until it is done, the end of its file does not show the space that earlier calls have used.
     pub(super) fn await_writes(&self) -> Result<(), StoreError> {
-        self.db.flush().map(drop).map_err(|error| self.fail("flush", error))
+        self.with_db("flush", |db| db.flush().map(drop))
     }
 
     /// Allocates the space for the file to grow by `bytes`. Its length does not change. Call [`Self::await_writes`] first.
     pub(super) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let path = self.dir.join("db");
         // One segment is for rounding up to whole segments, and one for the old pages that sled writes again.
-        let bytes = bytes + 2 * self.segment_bytes;
+        let bytes = bytes + 2 * self.options.segment_bytes as u64;
         match allocate_after_end(&self.anchor.path().join("db"), bytes).map_err(quota_as_full) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => {
                 Err(StoreError::io(format!("reserve {bytes} bytes for {}", path.display()), full))
@@ -328,7 +384,7 @@ impl SledStore {
     pub(crate) fn seal(&self) -> Result<(), StoreError> {
         // From now on, sled syncs everything that it writes. The files are synced below.
         self.incomplete.lock().unwrap_or_else(PoisonError::into_inner).take();
-        self.db.flush().map_err(|error| self.fail("flush", error))?;
+        self.await_writes()?;
         if cfg!(target_os = "linux") {
             assert!(
                 power_safe::buffers() > 0,
@@ -355,22 +411,14 @@ impl SledStore {
     ) -> Result<(), StoreError> {
         let mut written = power_safe::buffers();
         for (key, value) in changes {
-            let done = match value {
-                Some(value) => self.db.insert(key, value),
-                None => self.db.remove(key),
-            };
-            done.map_err(|error| self.fail("write", error))?;
+            self.with_db("write", |db| match value {
+                Some(value) => db.insert(key, value),
+                None => db.remove(key),
+            })?;
             if power_safe::buffers() >= written + BUFFERS_MAX {
-                self.db.flush().map_err(|error| self.fail("flush", error))?;
+                self.await_writes()?;
                 written = power_safe::buffers();
             }
-        }
-        Ok(())
-    }
-
-    fn limit_cache(&self, key: &[u8]) -> Result<(), StoreError> {
-        for _ in 0..EXTRA_READS {
-            self.db.contains_key(key).map_err(|error| self.fail("read", error))?;
         }
         Ok(())
     }
@@ -390,7 +438,7 @@ impl SledStore {
     }
 
     fn call_after_flush(&self) {
-        if let Some(after_flush) = &self.after_flush {
+        if let Some(after_flush) = &self.options.after_flush {
             after_flush(&self.dir);
         }
     }
@@ -402,7 +450,7 @@ impl Drop for SledStore {
     fn drop(&mut self) {
         let opened = File::options().write(true).open(self.dir.join("db"));
         if opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem) {
-            std::mem::forget(self.db.clone());
+            std::mem::forget(self.db.get_mut().unwrap_or_else(PoisonError::into_inner).take());
         }
     }
 }
@@ -422,29 +470,34 @@ impl Store for SledStore {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let value = self.db.get(key).map_err(|error| self.fail("read", error))?;
-        self.limit_cache(key)?;
-        Ok(value.map(Bytes::from_owner))
+        self.with_db("read", |db| {
+            let value = db.get(key)?;
+            limit_cache(db, key)?;
+            Ok(value.map(Bytes::from_owner))
+        })
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        let rows = match to {
-            Some(to) if from >= to => return Ok(()),
-            Some(to) => self.db.range(from..to),
-            None => self.db.range(from..),
-        };
-        for row in rows {
-            let (key, value) = row.map_err(|error| self.fail("scan", error))?;
-            self.limit_cache(&key)?;
-            if visit(&key, &value).is_break() {
-                break;
+        self.with_db("scan", |db| {
+            let rows = match to {
+                Some(to) if from >= to => return Ok(()),
+                Some(to) => db.range(from..to),
+                None => db.range(from..),
+            };
+            for row in rows {
+                let (key, value) = row?;
+                limit_cache(db, &key)?;
+                if visit(&key, &value).is_break() {
+                    break;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn write(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
         let _turn = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+        self.written_bytes.fetch_add(super::added_bytes(&changes), Ordering::Relaxed);
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
             match value {
@@ -452,18 +505,19 @@ impl Store for SledStore {
                 None => batch.remove(key),
             }
         }
-        self.db.apply_batch(batch).map_err(|error| self.fail("write", error))
+        self.with_db("write", |db| db.apply_batch(batch))
     }
 
     fn load(&self, changes: Vec<RowChange>) -> Result<(), StoreError> {
         let _turn = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+        self.written_bytes.fetch_add(super::added_bytes(&changes), Ordering::Relaxed);
         let empty = changes.iter().filter(|(_, value)| value.is_some());
         self.change_one_by_one(empty.map(|(key, _)| (key, Some(sled::IVec::default()))))?;
         self.change_one_by_one(changes.into_iter().map(|(key, value)| (key, value.map(sled::IVec::from))))
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        self.db.flush().map_err(|error| self.fail("flush", error))?;
+        self.await_writes()?;
         self.check_blobs()?;
         self.call_after_flush();
         Ok(())
@@ -474,7 +528,7 @@ impl Store for SledStore {
     }
 
     fn disk_bytes(&self) -> Result<u64, StoreError> {
-        self.db.size_on_disk().map_err(|error| self.fail("measure", error))
+        self.with_db("measure", sled::Db::size_on_disk)
     }
 }
 

@@ -238,3 +238,36 @@ fn an_index_is_saved_only_if_there_is_space() {
     cleanup.step(0).unwrap();
     assert_eq!((cleanup.step(u64::MAX).unwrap(), staged.exists()), (None, false), "not again at once");
 }
+
+/// How much of sled's log lies after its last page table, which is named after its place in the log.
+fn replay_bytes(node: &TestNode) -> u64 {
+    let is_engine = |path: &PathBuf| path.join("db").exists();
+    let list = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let engine = list(store(node)).filter(is_engine).max().unwrap();
+    let place =
+        |path: PathBuf| u64::from_str_radix(path.file_name()?.to_str()?.strip_prefix("snap.")?, 16).ok();
+    let saved = list(engine.clone()).filter_map(place).max().unwrap_or(0);
+    std::fs::metadata(engine.join("db")).unwrap().len().saturating_sub(saved)
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn a_start_replays_little_however_much_was_written_or_installed() {
+    const REPLAY_BYTES_MAX: u64 = 24 << 20;
+    let mut node = TestNode::new(Kind::Sled);
+    // A key stays in its row, whatever its size.
+    let key = |number: u32| format!("{number}{}", "k".repeat(1 << 20));
+    for number in 0..36 {
+        node.put(&key(number), "value");
+        node.checkpoint();
+    }
+    assert!(replay_bytes(&node) < REPLAY_BYTES_MAX, "{} bytes", replay_bytes(&node));
+    assert_eq!(node.get(&key(0)).unwrap(), "value");
+    restart(&mut node);
+
+    let (meta, bytes) = node.snapshot();
+    let mut other = TestNode::new(Kind::Sled);
+    other.install(&meta, &bytes).unwrap();
+    assert!(replay_bytes(&other) < REPLAY_BYTES_MAX, "{} bytes", replay_bytes(&other));
+    assert_eq!(other.get(&key(35)).unwrap(), "value");
+}
