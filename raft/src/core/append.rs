@@ -61,8 +61,13 @@ impl Raft {
         if crate::mutant!("eager-trunc") && prev.index < self.shared.log.last_index() {
             self.shared.truncate(prev.index.next());
         }
+        // At a low load, each write is followed by such an announcement, and an answer would wake the leader for nothing. If the leader
+        // did want one, it asks again after the next heartbeat. The commit index is no news then, so that is answered.
+        let only_announces_commit = entries.is_empty() && commit == prev.index && commit > self.shared.commit;
         self.take_entries(entries);
-        self.shared.promise(from, MessageBody::AppendAccepted { matched: reaches });
+        if !only_announces_commit {
+            self.shared.promise(from, MessageBody::AppendAccepted { matched: reaches });
+        }
         let proven = if crate::mutant!("commit-own-end") { self.shared.log.last_index() } else { reaches };
         self.shared.commit_to(commit.min(proven));
     }
