@@ -1,4 +1,4 @@
-//! Generates the reference of metrics from a running member, and compares it with `docs/metrics.md`.
+//! Generates the reference of metrics from a running member, and compares it with `docs/reference/metrics.md`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -8,8 +8,9 @@ use crate::common::single::http;
 use crate::common::{Cluster, eventually, run};
 
 const HEAD: &str = "# Metrics\n\n<!-- Generated from the code: RAFTKV_UPDATE=1 cargo test --test processes metrics:: -->\n\n\
-    Every member serves these at `/metrics`. [Monitoring](monitoring.md#metrics) says where, and how they compare with etcd's. Those of\n\
-    backups exist only with `--backup-dir`, and those of requests and peers from their first use.\n\n\
+    Every member serves these at `/metrics`. [Monitoring](../operating/monitor.md#metrics) says where, and how they\n\
+    compare with etcd's. Those of backups exist only with `--backup-dir`, and those of requests and peers\n\
+    from their first use.\n\n\
     | metric | type | labels | meaning |\n|---|---|---|---|\n";
 
 /// The table's row for one metric in Prometheus' text format, without its leading `# HELP`.
@@ -42,10 +43,10 @@ fn the_reference_lists_every_metric() {
     let mut page = HEAD.to_owned();
     rows.iter().for_each(|row| writeln!(page, "{row}").unwrap());
 
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     if std::env::var_os("RAFTKV_UPDATE").is_some() {
         std::fs::write(&path, &page).unwrap();
     }
-    let advice = "docs/metrics.md is out of date; run: RAFTKV_UPDATE=1 cargo test --test processes metrics::";
+    let advice = "docs/reference/metrics.md is out of date; run: RAFTKV_UPDATE=1 cargo test --test processes metrics::";
     assert_eq!(std::fs::read_to_string(path).unwrap(), page, "{advice}");
 }

@@ -84,12 +84,13 @@ pub(crate) struct RestoreArgs {
     /// Older revisions count as compacted; implied by a --bump-revision above 0
     #[arg(long, value_parser = units::boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(crate) mark_compacted: Option<bool>,
+    /// No effect: the log is in the data directory
     #[arg(long, hide = true)]
     pub(crate) wal_dir: Option<String>,
-    /// Every new cluster gets an id of its own, which is the purpose of the token.
+    /// No effect: every new cluster gets an id of its own, which is the purpose of the token
     #[arg(long = "initial-cluster-token", hide = true)]
     _token: Option<String>,
-    /// There is no memory map.
+    /// No effect: there is no memory map
     #[arg(long = "initial-memory-map-size", hide = true)]
     _map_bytes: Option<String>,
 }

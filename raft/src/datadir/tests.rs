@@ -8,13 +8,13 @@ fn the_manual_lists_every_name() {
         format!("| `{}` | {owner} | {content} | {} |\n", place.replace("{}", name), purpose.trim())
     };
     let rows: String = ENTRIES.iter().map(row).collect();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/files.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/files.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (text, listed) = page.split_once(HEAD).unwrap();
     if std::env::var_os("RAFTKV_UPDATE").is_some() {
         return std::fs::write(path, [text, HEAD, &rows].concat()).unwrap();
     }
-    assert!(listed == rows, "docs/files.md is outdated; RAFTKV_UPDATE=1 updates it");
+    assert!(listed == rows, "docs/reference/files.md is outdated; RAFTKV_UPDATE=1 updates it");
 }
 
 /// A new member would take a file that stays for its own.

@@ -182,13 +182,15 @@ impl Args for WithoutEffect {
                 .allow_negative_numbers(true)
                 .action(ArgAction::Append)
         };
-        for flag in WITHOUT_EFFECT.iter().flat_map(|(_, flags)| *flags) {
-            command = command.arg(arg(flag));
+        for (reason, flags) in WITHOUT_EFFECT {
+            for flag in *flags {
+                command = command.arg(arg(flag).help(format!("No effect: {reason}")));
+            }
         }
         for (otherwise, flags) in ONLY_OFF {
             for flag in *flags {
-                command =
-                    command.arg(arg(flag).default_missing_value("true").value_parser(only_off(otherwise)));
+                let off = arg(flag).help(format!("Must be empty or false: {otherwise}"));
+                command = command.arg(off.default_missing_value("true").value_parser(only_off(otherwise)));
             }
         }
         command

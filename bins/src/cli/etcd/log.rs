@@ -10,6 +10,7 @@ pub(super) struct LogArgs {
     /// Files to which the log is appended; it goes to stderr in any case
     #[arg(long, alias = "log-output", num_args = 0..=1, value_name = "FILE,..")]
     log_outputs: Vec<String>,
+    /// If true, the files of --log-outputs are not written, because raftkv cannot rotate them
     #[arg(long, hide = true, num_args = 0..=1, default_missing_value = "true")]
     enable_log_rotation: Option<String>,
 }

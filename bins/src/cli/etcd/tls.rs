@@ -30,6 +30,7 @@ pub(super) struct TlsArgs {
     /// Clients need a certificate of this authority
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
+    /// The common name in a client's certificate is its user; needs --trusted-ca-file
     #[arg(long, hide = true, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true")]
     client_cert_auth: Option<bool>,
     /// The certificate for other members
@@ -41,6 +42,7 @@ pub(super) struct TlsArgs {
     /// Other members need a certificate of this authority
     #[arg(long, value_name = "FILE")]
     peer_trusted_ca_file: Option<PathBuf>,
+    /// Needs --peer-trusted-ca-file, which by itself makes members show their certificates
     #[arg(long, hide = true, value_parser = units::boolean, num_args = 0..=1, default_missing_value = "true")]
     peer_client_cert_auth: Option<bool>,
     /// The oldest version of TLS that is offered
