@@ -65,8 +65,9 @@ pub(crate) fn etcd_e2e(arguments: &[String]) -> Result {
     run.args(arguments).env("RAFTKV", raftkv()?).run()
 }
 
-/// Follows `docs/moving.md` with a unit, a manifest and `raftkv migrate`, and runs a few seeds of the differential test. CI takes
-/// etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, a release build moves 1 GB, and each etcd gets 100 seeds.
+/// Follows `docs/operating/move-from-etcd.md` with a unit, a manifest and `raftkv migrate`, and runs a few seeds of the
+/// differential test. CI takes etcd 3.4, which needs no build. With `full`, etcd 3.7 follows, a release build moves 1 GB, and
+/// each etcd gets 100 seeds.
 pub(crate) fn takeover(arguments: &[String]) -> Result {
     let (dir, programs) = (fresh_dir("target/takeover")?, root().join("target/takeover-programs"));
     std::fs::create_dir_all(&programs)?;

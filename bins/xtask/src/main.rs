@@ -18,13 +18,16 @@ mod runner;
 mod searches;
 mod shell;
 mod simulator;
+mod site;
 mod smoke;
+mod start_pages;
 mod stopwatch;
 mod suites;
 mod tidy;
 mod tier;
 mod tier_check;
 mod tools;
+mod transcript;
 
 use std::process::ExitCode;
 
@@ -74,12 +77,14 @@ const CI: Schedule = &[
     // The lints hold cargo's lock on the normal build. `library` seldom needs it.
     &[(Normal, "library units processes bug-tests"), (Idle, "lint docs api generated")],
     // `page` and `test` wait for cargo's lock on the simulator's build, so they come last.
-    &[(Normal, "smoke upgrade helm clients takeover robustness etcd-e2e page test")],
+    &[(Normal, "smoke replace-etcd upgrade helm clients takeover robustness etcd-e2e page test")],
     &[(Normal, "tiers"), (Normal, "budget")],
 ];
 
 /// `test` now uses the unoptimised simulator, as on a newcomer's machine. The others have more cases, or older releases.
-const FULL: Schedule = &[&[(Normal, "test units sweeps processes upgrade api library robustness budget")]];
+/// Only this tier builds the site and the packages.
+const FULL: Schedule =
+    &[&[(Normal, "test units sweeps processes upgrade api library robustness site packages budget")]];
 
 static TASKS: &[Task] = &[
     task("format", lints::format, "rustfmt has nothing to change"),
@@ -101,7 +106,7 @@ static TASKS: &[Task] = &[
     suite(
         "library",
         &suites::LIBRARY,
-        "[FILTER..]: the tutorial word for word, and services that upgrade, heal and recover",
+        "[FILTER..]: docs/start/replicate-a-type.md word for word, and services that upgrade, heal and recover",
     ),
     suite(
         "sweeps",
@@ -112,7 +117,8 @@ static TASKS: &[Task] = &[
     task_with("bug-tests", planted::tests, "[ID..]: each planted bug is shown by its tests"),
     task("bug-plans", planted::plans, "each planted bug is shown by its plan"),
     task("smoke", smoke::run, "the README's cluster, commands and client"),
-    task("page", simulator::page, "the page of a failing run, in a browser"),
+    task("replace-etcd", start_pages::replace_etcd, "the commands of docs/start/replace-etcd.md"),
+    task("page", simulator::page, "the commands of docs/start/catch-a-bug.md, and its run in a browser"),
     task_with(
         "clients",
         clients::suites,
@@ -121,7 +127,7 @@ static TASKS: &[Task] = &[
     task_with(
         "takeover",
         clients::takeover,
-        "[full]: move from a real etcd and back, as docs/moving.md says",
+        "[full]: move from a real etcd and back, as docs/operating/move-from-etcd.md says",
     ),
     task_with("robustness", clients::robustness, "[ROUNDS [FLAG..]]: etcd's robustness suite"),
     task_with(
@@ -142,6 +148,12 @@ static TASKS: &[Task] = &[
         "every test is in a tier that runs",
     ),
     task_with("budget", check_budget, "[write]: the work of the tests is within .ci/budget.txt"),
+    task("site", site::build, "build the manual as a site with search, in target/site"),
+    task_with(
+        "packages",
+        releases::try_packages,
+        "[WAY..]: build, install, run and upgrade the packages; needs root",
+    ),
     task("fix", lints::fix, "format, and apply clippy's suggestions"),
     task("generate", generated::rewrite, "rewrite the code for the gRPC definitions"),
     task_with("planted", planted::run, "[ID..]: bug-tests and, without ids, bug-plans"),

@@ -1,4 +1,4 @@
-//! Checks that each planted bug is shown by the tests and the plan that its row in `docs/planted-bugs.md` names.
+//! Checks that each planted bug is shown by the tests and the plan that its row in `sim/planted-bugs.md` names.
 //!
 //! Otherwise a passing test or simulation would prove nothing. `raftkv-sim mutants --saved` judges the plans.
 
@@ -53,7 +53,7 @@ fn nondeterminism() -> Result {
 }
 
 pub(crate) fn tests(only: &[String]) -> Result {
-    let page = std::fs::read_to_string("docs/planted-bugs.md")?;
+    let page = std::fs::read_to_string("sim/planted-bugs.md")?;
     let mut tests = suites::DEFAULT.tests()?;
     let mut seen_passing = seen_passing()?;
     if std::env::var_os(records::HAS_CARGO_TEST).is_some() {
@@ -65,7 +65,7 @@ pub(crate) fn tests(only: &[String]) -> Result {
     let mut cited: Vec<(&str, Citation<'_>)> = page.lines().flat_map(citations).collect();
     cited.retain(|(bug, _)| only.is_empty() || only.iter().any(|it| it == bug));
     if cited.is_empty() {
-        return Err("docs/planted-bugs.md names no test for these bugs".into());
+        return Err("sim/planted-bugs.md names no test for these bugs".into());
     }
     let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
     cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));

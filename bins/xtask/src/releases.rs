@@ -1,4 +1,4 @@
-//! Unpacks and builds earlier releases from the git history.
+//! Unpacks and builds earlier releases from the git history, and tries the packages of this one.
 //!
 //! They share `target/` with the checkout, to reuse its compiled dependencies. So the versions of their packages must differ
 //! from the checkout's. What is built from a release stays in `target/released`.
@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use crate::shell::{Result, Run, command, fresh_dir, root};
 use crate::tier::Tier;
+use crate::tools;
 pub(crate) use table::Release;
 
 /// CI takes the newest release, and the full tier the older ones from 0.1.0 on.
@@ -48,8 +49,12 @@ impl Release {
         Ok(source)
     }
 
+    fn program(&self) -> PathBuf {
+        released(&format!("raftkv-{}", self.commit))
+    }
+
     fn build(&self) -> Result {
-        let program = released(&format!("raftkv-{}", self.commit));
+        let program = self.program();
         if !program.exists() {
             // With these targets, the dependencies have the same features as for the checkout's tests.
             let mut build = command(match *self {
@@ -72,4 +77,11 @@ pub(crate) fn build() -> Result {
     // Later steps that run side by side need the sources, even if the programs come from a cache.
     unpack()?;
     of_this_tier().iter().try_for_each(Release::build)
+}
+
+/// The script lists the ways to install. The Debian package upgrades a member of the newest release.
+pub(crate) fn try_packages(ways: &[String]) -> Result {
+    tools::packaging()?;
+    table::NEWEST.build()?;
+    command("bins/packaging/test").args(ways).env("EARLIER_RAFTKV", table::NEWEST.program()).run()
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::shell::{Result, Run, command, program, root};
-use crate::tools;
+use crate::{start_pages, tools};
 
 const PACKAGES: [&str; 2] = ["raftkv-sim", "raftkv-sim-engine"];
 
@@ -39,18 +39,12 @@ pub(crate) fn page() -> Result {
     const OPTIONS: &str = "--store memory --nodes 3";
     tools::browser()?;
     command("cargo sim-build --locked --quiet").run()?;
-    let with_bug = |arguments: &str| {
-        let mut simulator = program("target/madsim/sim/raftkv-sim");
-        simulator.args(arguments.split(' ')).env("RAFTKV_MUTANT", "vote-nosync").attempt()
-    };
-    // The search of the README's `cargo planted-bug`.
-    let (_, log) = with_bug(&format!("run --seeds 150..500 {OPTIONS} --failures-max 1 --no-pages"))?;
-    let failed =
-        log.lines().filter_map(|line| line.strip_prefix("FAILED ")?.split_once(": election safety:"));
-    let seed = failed.filter_map(|(seed, _)| seed.parse::<u64>().ok()).min();
-    let seed = seed.ok_or_else(|| format!("no run with vote-nosync broke election safety:\n{log}"))?;
+    let seed = start_pages::catch_a_bug()?;
     let events = root().join("target/page.jsonl");
-    std::fs::write(&events, with_bug(&format!("one {seed} {OPTIONS} --print everything"))?.1)?;
+    let mut one = program("target/madsim/sim/raftkv-sim");
+    one.args(format!("one {seed} {OPTIONS} --print everything").split(' '))
+        .env("RAFTKV_MUTANT", "vote-nosync");
+    std::fs::write(&events, one.attempt()?.1)?;
     let mut test =
         command("cargo test --locked --test parts page::the_page_of_a_failed_run_works -- --include-ignored");
     let output = test.env("RAFTKV_PAGE_SEED", seed.to_string()).env("RAFTKV_PAGE_EVENTS", events).read()?;

@@ -41,6 +41,13 @@ pub(crate) fn iproute() -> Result {
     debian("ip", "iproute2")
 }
 
+/// What builds the Debian package and checks its unit.
+pub(crate) fn packaging() -> Result {
+    iproute()?;
+    debian("dpkg-shlibdeps", "dpkg-dev")?;
+    debian("systemd-analyze", "systemd")
+}
+
 /// The directory with the linters for shell, Python and JavaScript.
 pub(crate) fn linters() -> Result<PathBuf> {
     conda("linters", "shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 nodejs=24.16.0 eslint=9.39.2 typescript=5.9.3")

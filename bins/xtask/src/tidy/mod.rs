@@ -1,7 +1,7 @@
 //! Checks the rules that the compiler and clippy do not know. `cargo test` checks them too.
 
 mod import_cycles;
-mod links;
+pub(crate) mod links;
 mod source;
 mod test_files;
 #[cfg(test)]
@@ -16,9 +16,12 @@ use crate::shell::{Result, Run, command, root};
 /// Texts by their path from the root.
 type Files = BTreeMap<String, String>;
 
+/// The tests of the rules contain what the rules search for.
+const OWN_TESTS: &str = "bins/xtask/src/tidy/tests.rs";
+
 pub(crate) fn run() -> Result {
     let root = root();
-    let violations = [violations(&root)?, tracked_build_output(&tracked(&root)?)].concat();
+    let violations = [violations(&root)?, violations_in_tracked(&root, &tracked(&root)?)].concat();
     if violations.is_empty() { Ok(()) } else { Err(format!("\n{}", violations.join("\n")).into()) }
 }
 
@@ -43,8 +46,7 @@ fn violations(root: &Path) -> Result<Vec<String>> {
         source::only_listed_files_call_cargo,
     ];
     let mut found = Vec::new();
-    // The tests of the rules contain what the rules search for.
-    sources.remove("bins/xtask/src/tidy/tests.rs");
+    sources.remove(OWN_TESTS);
     for (name, text) in &sources {
         found.extend(rules.iter().flat_map(|rule| rule(name, text)));
     }
@@ -56,7 +58,7 @@ fn violations(root: &Path) -> Result<Vec<String>> {
         let advice = "never compiled; declare it as a module, or as a [[test]] in Cargo.toml";
         found.extend(undeclared.iter().filter(is_own).map(|name| format!("{name}: {advice}")));
     }
-    found.extend(the_map_is_current(root, &read("docs/raft-map.md")?, &crates, &sources));
+    found.extend(the_map_is_current(root, &read("docs/reference/raft-map.md")?, &crates, &sources));
     found.extend(the_manual_is_whole(root)?);
     found.extend(the_readme_shows_the_examples(&read("README.md")?, &sources));
     found.extend(dependencies_are_allowed(root, &read("deny.toml")?, &read("Cargo.lock")?)?);
@@ -98,13 +100,15 @@ fn the_map_is_current(root: &Path, map: &str, crates: &[String], sources: &Files
     let (mapped, mut found) = (source::sections(map), Vec::new());
     for (name, text) in sources {
         for section in source::sections(text).difference(&mapped) {
-            found.push(format!("{name}: cites §{section}, which docs/raft-map.md does not list"));
+            found.push(format!("{name}: cites §{section}, which docs/reference/raft-map.md does not list"));
         }
     }
     let words = map.split('`').skip(1).step_by(2);
     let paths = words.filter(|word| crates.iter().any(|dir| word.starts_with(&format!("{dir}/"))));
     let missing = paths.filter_map(|word| word.split("::").next()).filter(|path| !root.join(path).exists());
-    found.extend(missing.map(|path| format!("docs/raft-map.md: names {path}, which does not exist")));
+    found.extend(
+        missing.map(|path| format!("docs/reference/raft-map.md: names {path}, which does not exist")),
+    );
     found
 }
 
@@ -139,6 +143,20 @@ fn the_readme_shows_the_examples(readme: &str, sources: &Files) -> Vec<String> {
 
 fn tracked(root: &Path) -> Result<String> {
     command("git ls-files").current_dir(root).read()
+}
+
+fn violations_in_tracked(root: &Path, tracked: &str) -> Vec<String> {
+    let mut found = tracked_build_output(tracked);
+    for name in tracked.lines().filter(|name| *name != OWN_TESTS && !root.join(name).is_symlink()) {
+        // The others are images and data.
+        let Ok(text) = fs::read_to_string(root.join(name)) else { continue };
+        found.extend(links::missing_pages(root, name, &text));
+        // `the_manual_is_whole` checks the pages in `docs/` and in the root.
+        if name.ends_with(".md") && name.contains('/') && !name.starts_with("docs/") {
+            found.extend(links::broken(&root.join(name), &text));
+        }
+    }
+    found
 }
 
 /// Finds tracked files below `target` directories. Builds and test runs write there.

@@ -9,7 +9,7 @@ fn the_repository_is_tidy() {
     let mut violations = violations(&root).unwrap();
     // An unpacked source archive tracks nothing. `cargo xtask tidy` insists on git.
     if let Ok(tracked) = tracked(&root) {
-        violations.extend(tracked_build_output(&tracked));
+        violations.extend(violations_in_tracked(&root, &tracked));
     }
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
@@ -25,6 +25,13 @@ fn missing_files_and_headings() {
     let text = "[1](CONTRIBUTING.md#contributing) [2](#other) [3](b.md)\n```\n[4](c.md)\n```\n";
     let found = links::broken(&root().join("README.md"), text);
     assert!(matches!(&found[..], [a, b] if a.contains("#other") && b.contains("b.md")), "{found:?}");
+}
+
+#[test]
+fn pages_that_code_names() {
+    let found = |text| links::missing_pages(&root(), "a.rs", text).len();
+    assert_eq!(found("See docs/SUMMARY.md#summary. `../sim/README.md`, https://example.com/docs/a.md"), 0);
+    assert_eq!(found("(docs/a/b.md), \"$root/docs/SUMMARY.md#other\" and sim/a.md."), 3);
 }
 
 #[test]
