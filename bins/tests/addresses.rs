@@ -1,4 +1,5 @@
-//! Real members move to other addresses and to TLS, as "Change addresses" and "Move to TLS" in docs/operations.md describe it.
+//! Real members move to other addresses and to TLS, as docs/operating/change-addresses.md and
+//! docs/operating/tls.md#move-to-tls describe it.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Follows the procedures for a lost majority in docs/disasters.md.
+//! Follows the procedures for a lost majority in docs/operating/lost-majority.md.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Scheduled backups, and restoring one as docs/disasters.md and etcd's runbooks do it.
+//! Scheduled backups, and restoring one as docs/operating/restore.md and etcd's runbooks do it.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! The procedure of docs/disasters.md for keys that were changed by mistake.
+//! The procedure of docs/operating/undo.md for keys that were changed by mistake.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -18,7 +18,7 @@
 //! [`command`] defines the operations. [`server`] accepts them from clients and replicates them, and [`state_machine`]
 //! applies them to a [`store`]. [`watch`] reports changes to clients. [`client`] comes from the crate `raftkv-client`: a
 //! program that only uses a cluster should depend on that, because this crate links sled and replaces `rename` in its process.
-//! In comments, "rule 5" refers to `docs/design-rules.md`.
+//! In comments, "rule 5" refers to `docs/reference/design-rules.md`.
 
 pub mod auth;
 pub mod backup;

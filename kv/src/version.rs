@@ -6,7 +6,7 @@
 //!
 //! The version is replicated state. It rises by a log entry, and counts from the moment that this entry is applied. Until
 //! then nothing new is written, so the older release can come back. [`Node::finish_upgrade`](crate::server::Node::finish_upgrade)
-//! proposes the entry. `docs/upgrading.md` has the table of formats.
+//! proposes the entry. `docs/reference/formats.md` has the table of formats.
 
 use std::fmt;
 
@@ -102,7 +102,7 @@ pub(crate) fn decode_raise(payload: &[u8]) -> Option<ClusterVersion> {
 /// Says that a later release wrote something, and what to do. `what` is a sentence about the format.
 pub(crate) fn written_later(what: impl fmt::Display) -> String {
     format!(
-        "{what}, so a release newer than {RELEASE} wrote it; use that release or a later one (see docs/upgrading.md)"
+        "{what}, so a release newer than {RELEASE} wrote it; use that release or a later one (see docs/reference/releases.md)"
     )
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn written_later(what: impl fmt::Display) -> String {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0}, so raftkv 0.1.0 (commit fc3e643) wrote it; `raftkv serve` migrates its whole data directories, and \
-     `raftkv snapshot restore` its backups (see docs/upgrading.md)"
+     `raftkv snapshot restore` its backups (see docs/reference/early-release.md)"
 )]
 pub(crate) struct WrittenEarlier(pub(crate) String);
 

@@ -55,7 +55,8 @@
 //! | [`Healing`] | Or start them with names: a member that has lost its disk then comes back by itself. |
 //!
 //! [`machine`] has the limits, and how to change a type that runs. The package `raftkv-sim-engine` runs your type through crashes, partitions and
-//! damaged disks in `cargo test`, and `raftkv-tls` encrypts the connections. In the repository, begin with `docs/tutorial.md`.
+//! damaged disks in `cargo test`, and `raftkv-tls` encrypts the connections. In the repository, begin with
+//! `docs/start/replicate-a-type.md`.
 //!
 //! # Lower levels
 //!
@@ -89,8 +90,9 @@
 //! [raft-rs]: https://github.com/tikv/raft-rs
 //! [hashicorp/raft]: https://github.com/hashicorp/raft
 
-// `docs/architecture.md` has the layers of all modules. Hidden ones are public for the key-value store, the simulator and programs that
-// were written against a release. In comments, "rule 5" refers to `docs/design-rules.md`, and "§3.4" to Ongaro's dissertation.
+// `docs/reference/architecture.md` has the layers of all modules. Hidden ones are public for the key-value store, the
+// simulator and programs that were written against a release. In comments, "rule 5" refers to
+// `docs/reference/design-rules.md`, and "§3.4" to Ongaro's dissertation.
 
 pub mod core;
 mod coverage;

@@ -22,7 +22,7 @@ pub(crate) fn expect_no_etcd(dir: &Path) -> Result<(), Failure> {
     }
     Err(Failure::NotDone(format!(
         "{} holds the data of etcd, which raftkv does not run on. To keep the data, copy it into another directory with \
-         `raftkv migrate --from DIR --data-dir NEW`; see \"Move from etcd\" in docs/moving.md. To start without it, choose an empty \
+         `raftkv migrate --from DIR --data-dir NEW`; see docs/operating/move-from-etcd.md. To start without it, choose an empty \
          --data-dir",
         dir.display()
     )))

@@ -1,4 +1,4 @@
-//! The procedures of docs/kubernetes.md for a lost majority and for a lost cluster.
+//! The procedures of docs/operating/kubernetes-recovery.md for a lost majority and for a lost cluster.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! A [`Session`] retries writes safely when a node fails. [`command`] defines the operations, and [`wire`] the protocol.
-//! In comments, "rule 5" refers to `docs/design-rules.md`.
+//! In comments, "rule 5" refers to `docs/reference/design-rules.md`.
 
 pub mod client;
 pub mod command;

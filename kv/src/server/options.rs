@@ -16,7 +16,7 @@ pub struct ProcessMetrics {
     pub disk_bytes: Option<Arc<dyn Fn() -> Option<u64> + Send + Sync>>,
 }
 
-/// Limits on concurrent connections and requests. `docs/limits.md` says what happens at each limit.
+/// Limits on concurrent connections and requests. `docs/reference/limits.md` says what happens at each limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerLimits {
     /// The maximum number of client connections. Further ones are closed at once.

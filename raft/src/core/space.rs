@@ -17,7 +17,7 @@
 //! A leader that is low on space transfers the leadership to a voter that has space and answers: a leader that waits
 //! for space holds up all clients, and a follower none.
 //!
-//! The dissertation does not discuss full disks. `docs/operations.md` describes the rule for users. The state machine
+//! The dissertation does not discuss full disks. `docs/reference/disk-space.md` describes the rule for users. The state machine
 //! decides which commands make the state grow, and the caller passes that in with the proposal. Shown in
 //! `testdata/space/`.
 

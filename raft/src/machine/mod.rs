@@ -56,7 +56,7 @@
 //!
 //! Restart the members with it, one at a time. The old type applies all commands, and a command that it would not fully
 //! understand is *not done*. When all members have the new type, a log entry converts the state. From then on no member can
-//! go back. `docs/tutorial-upgrade.md` shows how to simulate that first.
+//! go back. `docs/operating/service-change-type.md` shows how to simulate that first.
 //!
 //! Without a new version, a changed type is not safe in a running cluster. A member stops if it meets a field or a variant that
 //! it does not know, or if its responses or its state differ from those of the majority.
@@ -146,7 +146,7 @@ pub use crate::recovery::{Plan, RecoveryError, SurvivorReport};
 /// - Nothing outside of `self`, such as files, statics or environment variables.
 /// - All of the state must be serialized. A field with `#[serde(skip)]` is lost at a restart.
 ///
-/// The simulator finds violations and says which rule it was: see `docs/tutorial.md`. In a running cluster, the leader
+/// The simulator finds violations and says which rule it was: see `docs/start/replicate-a-type.md`. In a running cluster, the leader
 /// compares the responses of all members, and now and then their states. A member that differs from a majority stops.
 ///
 /// A type needs no cluster to be tested:

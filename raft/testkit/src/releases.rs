@@ -1,4 +1,4 @@
-//! The releases whose programs and data must keep working. `docs/upgrading.md` says how each is upgraded.
+//! The releases whose programs and data must keep working. `docs/reference/releases.md` says how each is upgraded.
 //!
 //! Tests name a release by its version. Its commit names its files in `testdata/released` and `target/released`.
 

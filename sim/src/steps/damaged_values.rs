@@ -1,5 +1,5 @@
 //! Checks that value files are intact unless a fault damages them, that a damaged value is never served, and that it is repaired
-//! from another member (docs/disasters.md).
+//! from another member (docs/reference/corruption.md).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Checks that "healthy" is true: whenever the cluster says that a member may fail, any one can be stopped (docs/monitoring.md).
+//! Checks that "healthy" is true: whenever the cluster says that a member may fail, any one can be stopped
+//! (docs/reference/health.md).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! A lease ends in the end, also while leaders keep changing (docs/architecture.md), and one that is renewed does not.
+//! A lease ends in the end, also while leaders keep changing (docs/reference/architecture.md), and one that is renewed does not.
 //!
 //! A client abandons one lease and renews another one, and asks for a new leader much more often than either would expire.
 

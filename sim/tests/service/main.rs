@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use outside::{Crate, Process};
 
-/// Twice the 32 MiB between two snapshots, plus 64 MiB (docs/services.md).
+/// Twice the 32 MiB between two snapshots, plus 64 MiB (docs/reference/library.md).
 const LOG_BYTES_MAX: u64 = 128 << 20;
 
 /// The program that uses release 0.1.0 of the library. The workspace builds the others (`programs/`).

@@ -1,4 +1,4 @@
-//! Every planted bug in the source has a row in `docs/planted-bugs.md`, with a test or a saved plan that shows it.
+//! Every planted bug in the source has a row in `sim/planted-bugs.md`, with a test or a saved plan that shows it.
 //!
 //! `cargo xtask planted` runs those tests and plans.
 
@@ -26,14 +26,14 @@ fn the_list_of_planted_bugs_matches_the_source() {
     let list: BTreeSet<String> = all.iter().map(|planted| planted.id.to_owned()).collect();
     assert_eq!(list.len(), all.len(), "a planted bug is listed twice");
     let missing: Vec<_> = source.difference(&list).filter(|id| !NOT_LISTED.contains(&id.as_str())).collect();
-    assert!(missing.is_empty(), "planted, but without a row in docs/planted-bugs.md: {missing:?}");
+    assert!(missing.is_empty(), "planted, but without a row in sim/planted-bugs.md: {missing:?}");
     let stale: Vec<_> = list.difference(&source).collect();
-    assert!(stale.is_empty(), "in docs/planted-bugs.md, but not planted: {stale:?}");
+    assert!(stale.is_empty(), "in sim/planted-bugs.md, but not planted: {stale:?}");
 }
 
 #[test]
 fn every_bug_has_a_test_or_a_plan_and_every_plan_a_rule() {
-    let page = std::fs::read_to_string(root().join("docs/planted-bugs.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("sim/planted-bugs.md")).unwrap();
     let mut with_rules = BTreeSet::new();
     for (id, row) in page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("`: ")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();

@@ -1,14 +1,16 @@
-//! Follows `docs/tutorial.md`, word for word: makes a crate outside of this repository, runs three nodes, simulates
-//! them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`, `outbox.rs`),
-//! and follows `docs/tutorial-upgrade.md`.
+//! Follows `docs/start/replicate-a-type.md`, word for word: makes a crate outside of this repository, runs three nodes,
+//! simulates them, and repeats and shrinks a failure. Then checks that the simulator explains other mistakes (`planted.rs`,
+//! `outbox.rs`), and follows `docs/operating/service-change-type.md`.
 #![cfg(not(madsim))]
 
 mod outside;
 
 use outside::{Crate, Process};
 
-const TUTORIAL: &str =
-    concat!(include_str!("../../../docs/tutorial.md"), include_str!("../../../docs/tutorial-upgrade.md"));
+const TUTORIAL: &str = concat!(
+    include_str!("../../../docs/start/replicate-a-type.md"),
+    include_str!("../../../docs/operating/service-change-type.md")
+);
 const FIRST_FAILURE: &str = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages'";
 const PLANTED: &str = include_str!("planted.rs");
 const OUTBOX: &str = include_str!("outbox.rs");

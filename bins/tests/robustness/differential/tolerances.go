@@ -1,6 +1,7 @@
 package main
 
-// All that may differ for a client, as docs/moving.md lists it. An attempt that is not named here must end as it did before.
+// All that may differ for a client, as docs/reference/cutover.md lists it. An attempt that is not named here must end as it
+// did before.
 
 import "slices"
 

@@ -1,5 +1,5 @@
-// Command takeover follows docs/moving.md with real programs: it moves three members of etcd to raftkv and back, under
-// kube-apiserver, a writer, a watcher and expiring leases.
+// Command takeover follows docs/operating/move-from-etcd.md with real programs: it moves three members of etcd to raftkv and
+// back, under kube-apiserver, a writer, a watcher and expiring leases.
 package main
 
 import (
@@ -19,7 +19,7 @@ import (
 var (
 	raftkv   = flag.String("raftkv", "raftkv", "the program to test")
 	etcd     = flag.String("etcd", "etcd", "the source")
-	pagePath = flag.String("page", "docs/moving.md", "the page to follow")
+	pagePath = flag.String("page", "docs/operating/move-from-etcd.md", "the page to follow")
 	setup    = flag.String("setup", "kubeadm", "what starts etcd: systemd or kubeadm")
 	hasUsers = flag.Bool("users", false, "enable authentication")
 	megabyte = flag.Int("megabytes", 10, "the size of the data")

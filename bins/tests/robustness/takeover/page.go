@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// page is the text of docs/moving.md.
+// page is the text of docs/operating/move-from-etcd.md.
 type page string
 
 func readPage() page {

@@ -1,4 +1,4 @@
-//! Follows a *source*, another store with etcd's API, and takes over from it (docs/moving.md, docs/adr/0030).
+//! Follows a *source*, another store with etcd's API, and takes over from it (docs/concepts/cutover.md, docs/adr/0030-following.md).
 //!
 //! [`kv::follow`] has the replicated state: which side takes writes. Each member runs one task, whose jobs depend on that state:
 //!

@@ -1,6 +1,6 @@
 //! The planted bugs, and the simulated runs that show them.
 //!
-//! `docs/planted-bugs.md` has a row for each bug, which names its tests and the rules that it breaks. A bug with rules has a
+//! `sim/planted-bugs.md` has a row for each bug, which names its tests and the rules that it breaks. A bug with rules has a
 //! saved plan in `sim/planted`. `sim/tests/source/planted.rs` compares the rows with the source and with those plans.
 
 use std::path::{Path, PathBuf};

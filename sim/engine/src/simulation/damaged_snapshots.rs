@@ -1,4 +1,4 @@
-//! Checks that a node replaces its own snapshot file when it finds that the file is damaged (docs/disasters.md).
+//! Checks that a node replaces its own snapshot file when it finds that the file is damaged (docs/reference/corruption.md).
 //!
 //! A start verifies only the ends of the file, so damage in between shows when the file is sent or backed up. Writes
 //! would soon lead to a newer file anyway. So these checks run while the cluster is idle.

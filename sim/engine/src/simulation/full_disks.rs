@@ -1,4 +1,4 @@
-//! Checks what a cluster does when its disks fill up (docs/operations.md).
+//! Checks what a cluster does when its disks fill up (docs/reference/disk-space.md).
 //!
 //! The cluster must refuse writes early enough that a majority of its voters can still write its log, and accept them again when there is space.
 
@@ -24,7 +24,7 @@ const FULL_NS: u64 = 2 * SECOND;
 /// The pause between two writes.
 const PAUSE_NS: u64 = 10 * MILLISECOND;
 /// How many writes may be without an answer. While there is no leader they accumulate, and all of them together must
-/// not fill a disk between two measurements of its free space (docs/operations.md).
+/// not fill a disk between two measurements of its free space (docs/reference/disk-space.md).
 const UNANSWERED_MAX: usize = 4;
 
 impl Simulation {

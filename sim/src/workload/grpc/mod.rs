@@ -37,7 +37,7 @@ pub async fn within<T>(
     }
 }
 
-/// Whether a range that began at `begun_ns` has taken so long that a compaction may end it (docs/limits.md).
+/// Whether a range that began at `begun_ns` has taken so long that a compaction may end it (docs/reference/limits.md).
 pub fn has_outlasted_pin(context: &RunContext, begun_ns: u64) -> bool {
     // The member's own constant, which some runs make smaller. No clock runs twice as fast as it should, unless a fault steps it.
     const PIN_MAX: Duration = Duration::from_secs(300);

@@ -1,4 +1,4 @@
-//! Automatic compaction keeps as much history as the operator has asked for (docs/settings.md).
+//! Automatic compaction keeps as much history as the operator has asked for (docs/reference/settings.md).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

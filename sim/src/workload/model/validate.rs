@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::message::{Error, Request};
 
-/// The limits of docs/limits.md.
+/// The limits of docs/reference/limits.md.
 pub(super) const KEY_BYTES_MAX: usize = 16 << 10;
 pub(super) const REQUEST_BYTES_MAX: usize = 3 << 19;
 pub(super) const TXN_OPERATIONS_MAX: usize = 128;

@@ -1,4 +1,4 @@
-//! The cluster version is replicated state, and only finishing an upgrade closes the way back (docs/upgrading.md).
+//! The cluster version is replicated state, and only finishing an upgrade closes the way back (docs/reference/releases.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Leases live as long as promised (docs/architecture.md): for their whole time to live after each renewal, counted
+//! Leases live as long as promised (docs/reference/architecture.md): for their whole time to live after each renewal, counted
 //! from when the client asked for the renewal.
 //!
 //! A revocation ends the promise. The servers measure this time with their own clocks. So the rule is not checked after a fault has changed a clock.

@@ -11,8 +11,8 @@ use crate::check::history::History;
 /// Checks whether recorded histories are linearizable.
 ///
 /// A history is a file of JSON lines: {"process":3,"type":"invoke","f":"put","key":"x","value":"1"}, then
-/// {"process":3,"type":"ok"}; see docs/simulation.md. Exit codes: 0 all are linearizable, 1 some are not,
-/// 2 some could not be read, 3 some could not be decided. If several apply: 2 before 1 before 3.
+/// {"process":3,"type":"ok"}; see docs/reference/simulator-formats.md#histories. Exit codes: 0 all are linearizable, 1 some
+/// are not, 2 some could not be read, 3 some could not be decided. If several apply: 2 before 1 before 3.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// The histories; `-` is standard input.

@@ -80,7 +80,7 @@ fn execute(command: Command) -> Ended {
     let (wanted, known) = (std::env::var("RAFTKV_MUTANT").unwrap_or_default(), super::planted::all());
     for id in wanted.split(',').filter(|id| !id.is_empty() && known.iter().all(|bug| bug.id != *id)) {
         eprintln!(
-            "warning: RAFTKV_MUTANT names {id:?}, which docs/planted-bugs.md does not list. If it is misspelt, no bug is planted."
+            "warning: RAFTKV_MUTANT names {id:?}, which sim/planted-bugs.md does not list. If it is misspelt, no bug is planted."
         );
     }
     match command {

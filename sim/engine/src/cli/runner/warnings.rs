@@ -46,9 +46,7 @@ pub(crate) fn warn_of_ignored(run: &Run, plan: &Plan) {
         }
         let known = planted::all();
         for id in bugs.split(',').filter(|id| known.iter().all(|bug| bug.id != *id)) {
-            warn(&format!(
-                "docs/planted-bugs.md does not list {id:?}. If it is misspelt, no bug is planted."
-            ));
+            warn(&format!("sim/planted-bugs.md does not list {id:?}. If it is misspelt, no bug is planted."));
         }
     }
     for fault in

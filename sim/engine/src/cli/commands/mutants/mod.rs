@@ -65,7 +65,7 @@ struct Shown {
 pub fn run(arguments: &Arguments) -> Ended {
     let mut bugs = planted::all();
     if let Some(unknown) = arguments.only.iter().find(|id| bugs.iter().all(|bug| bug.id != **id)) {
-        return Err(format!("there is no planted bug {unknown:?}; docs/planted-bugs.md lists them").into());
+        return Err(format!("there is no planted bug {unknown:?}; sim/planted-bugs.md lists them").into());
     }
     bugs.retain(|bug| arguments.only.is_empty() || arguments.only.iter().any(|id| id == bug.id));
     if let Some((id, test)) = bugs.iter().find_map(|bug| Some((bug.id, bug.test_target()?)))
@@ -84,13 +84,13 @@ pub fn run(arguments: &Arguments) -> Ended {
     {
         let measure = program::typed(&["mutants --starts 1 --only".to_owned(), id.clone()]);
         return Err(format!(
-            "{id} has no rule in docs/planted-bugs.md; `{measure}` prints one that it breaks"
+            "{id} has no rule in sim/planted-bugs.md; `{measure}` prints one that it breaks"
         )
         .into());
     }
     bugs.retain(|bug| !bug.rules().is_empty());
     if bugs.is_empty() {
-        return Err("no bug of this program has a rule in docs/planted-bugs.md".into());
+        return Err("no bug of this program has a rule in sim/planted-bugs.md".into());
     }
     let mut failed = 0;
     for bug in arguments.stale(&bugs) {
