@@ -8,7 +8,7 @@
 //! `ack_waits_for_disk.txt`, and in `tests/core_api.rs`.
 
 use super::Raft;
-use super::message::MessageBody;
+use super::message::{MessageBody, NO_ROUND};
 use super::types::{Entry, Index, LogId, NodeId};
 
 impl Raft {
@@ -61,13 +61,8 @@ impl Raft {
         if crate::mutant!("eager-trunc") && prev.index < self.shared.log.last_index() {
             self.shared.truncate(prev.index.next());
         }
-        // At a low load, each write is followed by such an announcement, and an answer would wake the leader for nothing. If the leader
-        // did want one, it asks again after the next heartbeat. The commit index is no news then, so that is answered.
-        let only_announces_commit = entries.is_empty() && commit == prev.index && commit > self.shared.commit;
         self.take_entries(entries);
-        if !only_announces_commit {
-            self.shared.promise(from, MessageBody::AppendAccepted { matched: reaches });
-        }
+        self.shared.promise(from, MessageBody::AppendAccepted { matched: reaches });
         let proven = if crate::mutant!("commit-own-end") { self.shared.log.last_index() } else { reaches };
         self.shared.commit_to(commit.min(proven));
     }
@@ -108,6 +103,9 @@ impl Raft {
     ) {
         self.notice_loss(matched);
         self.shared.commit_to(self.believed_commit(commit, matched));
+        if round == NO_ROUND {
+            return;
+        }
         let (space, damaged) = (self.shared.space, self.is_damaged());
         let leased = lease && !damaged && self.promise_lease();
         let state_behind =

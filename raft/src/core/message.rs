@@ -5,6 +5,9 @@
 
 use super::types::{Entry, Index, LogId, NodeId, SnapshotMeta, Space, Term};
 
+/// The `round` of a heartbeat that only announces the commit index.
+pub(super) const NO_ROUND: u64 = 0;
+
 /// One message between two members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -81,7 +84,7 @@ pub enum MessageBody {
         /// its disk lost it.
         matched: LogId,
         /// Counts the leader's heartbeats in its term. An answer confirms every read that arrived before this round was
-        /// sent.
+        /// sent. With 0, the heartbeat only announces the commit index, and needs no answer.
         round: u64,
         /// Whether the leader asks for the promise of a [`Lease`](super::Lease).
         lease: bool,

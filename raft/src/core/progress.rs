@@ -186,12 +186,14 @@ impl Progress {
         }
     }
 
-    /// The heartbeat of `round` was sent. The answer to a `regular` one also reveals lost appends.
-    pub(super) fn sent_heartbeat(&mut self, commit: Index, round: u64, regular: bool) {
+    /// A heartbeat with this commit index was sent.
+    pub(super) fn sent_commit(&mut self, commit: Index) {
         self.sent_commit = self.sent_commit.max(commit);
-        if regular {
-            self.open_round.get_or_insert(round);
-        }
+    }
+
+    /// The regular heartbeat of `round` was sent. Its answer also reveals lost appends.
+    pub(super) fn sent_regular_heartbeat(&mut self, round: u64) {
+        self.open_round.get_or_insert(round);
     }
 
     /// Counts a tick. Sends the commit index if the follower could commit more and no other message contained that
@@ -203,13 +205,12 @@ impl Progress {
             self.latency.awaits(self.next.prev());
         }
         self.latency.tick();
-        self.announce_commit(commit);
+        self.append_due |= self.lacks_commit(commit);
     }
 
-    /// Makes an append due if the follower could commit more than it was told.
-    pub(super) fn announce_commit(&mut self, commit: Index) {
-        self.append_due |=
-            self.state == ProgressState::Replicate && self.sent_commit < commit.min(self.matched);
+    /// Whether the follower could commit more than it was told.
+    pub(super) fn lacks_commit(&self, commit: Index) -> bool {
+        self.state == ProgressState::Replicate && self.sent_commit < commit.min(self.matched)
     }
 
     /// The follower answered.
@@ -430,7 +431,7 @@ mod tests {
                 progress.lost();
             }
             Step::Heartbeat => {
-                progress.sent_heartbeat(Index::ZERO, 1, true);
+                progress.sent_regular_heartbeat(1);
                 progress.answered_heartbeat(1, last);
             }
             Step::Snapshot(is_delivered) => {
@@ -487,13 +488,12 @@ mod tests {
     fn a_heartbeat_response_resumes_a_probe_once() {
         let mut progress = Progress::new(Index(2), Inflights::new(1, 1));
         progress.sent_append(Index(1), 0, Index::ZERO);
-        progress.sent_heartbeat(Index::ZERO, 1, true);
+        progress.sent_regular_heartbeat(1);
         assert!(!progress.wants_append(Index(1)));
         progress.answered_heartbeat(1, Index(1));
         assert!(progress.wants_append(Index(1)));
         progress.sent_append(Index(1), 0, Index::ZERO);
         progress.answered_heartbeat(1, Index(1));
-        progress.sent_heartbeat(Index::ZERO, 2, false);
         progress.answered_heartbeat(2, Index(1));
         assert!(!progress.wants_append(Index(1)), "reading rounds do not repeat probes");
     }
@@ -509,7 +509,7 @@ mod tests {
     #[test]
     fn a_late_heartbeat_response_does_not_resume_a_probe() {
         let mut progress = probing(2, 0);
-        progress.sent_heartbeat(Index::ZERO, 5, true);
+        progress.sent_regular_heartbeat(5);
         progress.answered_heartbeat(4, Index(1));
         assert!(!progress.wants_append(Index(1)), "the regular round 5 is not answered yet");
         progress.answered_heartbeat(6, Index(1));
@@ -519,8 +519,8 @@ mod tests {
     #[test]
     fn a_lost_probe_is_repeated_even_if_answers_take_longer_than_the_heartbeat_interval() {
         let mut progress = probing(2, 0);
-        progress.sent_heartbeat(Index::ZERO, 5, true);
-        progress.sent_heartbeat(Index::ZERO, 6, true);
+        progress.sent_regular_heartbeat(5);
+        progress.sent_regular_heartbeat(6);
         progress.answered_heartbeat(5, Index(1));
         assert!(progress.wants_append(Index(1)));
     }

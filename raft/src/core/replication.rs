@@ -8,6 +8,7 @@
 //! | rule | script in `testdata/replication/` |
 //! |---|---|
 //! | entries are batched, without gaps (§3.5) | `batching` |
+//! | a commit is announced once, without an answer | `announced_commit` |
 //! | appends in flight within a window, while the leader writes too (§10.2.1) | `pipeline`, `commit_without_the_leaders_disk` |
 //! | back-off by terms (§3.5) | `backtracking` |
 //! | entries that have left memory are read from disk | `leader_reads_old_entries_from_disk` |
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Raft;
-use super::message::MessageBody;
+use super::message::{MessageBody, NO_ROUND};
 use super::outcome::Reason;
 use super::progress::Progress;
 use super::quorum;
@@ -98,11 +99,18 @@ impl Raft {
     ///
     /// Otherwise followers learn it with the next entries, or at the next tick. That saves messages, but the clients of a
     /// follower see a change only when the follower has applied it.
+    ///
+    /// At a low load this follows each write. So it is a heartbeat without a round, which needs no answer.
     pub fn announce_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let commit = self.shared.commit;
-        if commit == self.shared.log.last_index() {
-            leader.progress.values_mut().for_each(|progress| progress.announce_commit(commit));
+        if commit < self.shared.log.last_index() {
+            return;
+        }
+        for (&peer, progress) in &mut leader.progress {
+            if progress.lacks_commit(commit) {
+                send_heartbeat(&mut self.shared, peer, progress, NO_ROUND, false);
+            }
         }
     }
 
@@ -252,18 +260,22 @@ impl Leader {
         let round = self.reads.round;
         let lease_from = self.begin_lease_round(shared, round);
         for (&peer, progress) in &mut self.progress {
-            // Send the commit index only as far as the follower's log is known to match. The rest may differ.
-            let commit = shared.commit.min(progress.matched);
-            progress.sent_heartbeat(commit, round, regular);
+            if regular {
+                progress.sent_regular_heartbeat(round);
+            }
             let lease =
                 lease_from.is_some_and(|index| progress.matched >= index || crate::mutant!("lease-length"));
-            let matched = shared.log.id_at(progress.matched).unwrap_or(LogId::ZERO);
-            shared.send(
-                peer,
-                MessageBody::Heartbeat { commit: commit.min(matched.index), matched, round, lease },
-            );
+            send_heartbeat(shared, peer, progress, round, lease);
         }
     }
+}
+
+fn send_heartbeat(shared: &mut Shared, peer: NodeId, progress: &mut Progress, round: u64, lease: bool) {
+    // Send the commit index only as far as the follower's log is known to match. The rest may differ.
+    let commit = shared.commit.min(progress.matched);
+    progress.sent_commit(commit);
+    let matched = shared.log.id_at(progress.matched).unwrap_or(LogId::ZERO);
+    shared.send(peer, MessageBody::Heartbeat { commit: commit.min(matched.index), matched, round, lease });
 }
 
 /// Sends one follower as much as its window allows.

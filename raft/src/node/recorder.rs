@@ -187,7 +187,7 @@ impl Recorder {
     }
 
     pub(super) fn sent(&mut self, message: &Message) {
-        if let MessageBody::Heartbeat { round, .. } = message.body
+        if let MessageBody::Heartbeat { round: round @ 1.., .. } = message.body
             && message.term == self.term
         {
             self.set_position(self.term, round);

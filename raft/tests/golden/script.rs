@@ -93,6 +93,7 @@ impl Script {
     /// - `campaign N`, `tick N,M [times]`, `timeout N ticks`, `propose N text`, `read N context`
     /// - `free N text` proposes a command that does not make the state grow. `space N ample|low|critical` sets N's free
     ///   disk space. `without_space N` shows the voters without enough space.
+    /// - `announce N` sends the commit index at once.
     /// - `transfer N [to]` starts a leadership transfer. `transfer_to A B` makes A send TimeoutNow to B at once.
     /// - `change N step ..` changes the membership: `learner:4`, `joining:4`, `voter:4`, `promote:4`, `demote:2`,
     ///   `remove:2`, `address:2:text`, `lease:ms:ppm`, `lease:off`. `configuration N` shows the configuration.
@@ -238,6 +239,7 @@ impl Script {
     fn at_node(&mut self, verb: &str, id: NodeId, rest: &[&str]) -> String {
         match (verb, rest) {
             ("campaign", []) => self.raft(id).campaign(),
+            ("announce", []) => self.raft(id).announce_commit(),
             ("timeout", [ticks]) => _ = self.timeouts.insert(id, number(ticks) as u32),
             ("propose", text) => {
                 let answer = self.raft(id).propose(Bytes::from(text.join(" ")));
