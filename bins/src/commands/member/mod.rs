@@ -16,7 +16,6 @@ mod names;
 mod view;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use kv::client::NewMember;
 use kv::wire::{Contact, MemberRole};
