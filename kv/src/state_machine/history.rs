@@ -18,6 +18,9 @@ pub(crate) struct History {
     view: Pinned,
 }
 
+/// A value is not in memory.
+pub(crate) struct OnDisk;
+
 impl KvReader {
     /// Returns the history after the revision `after`. It is refused if a later revision has been compacted.
     pub(crate) fn history(&self, after: Revision) -> Result<History, Refusal> {
@@ -118,11 +121,15 @@ impl History {
         }
     }
 
-    /// Like [`before`](Self::before), but reads no disk. Returns `None` if that would be needed.
-    pub(crate) fn before_in_memory(&self, key: &Bytes, revision: Revision) -> Option<Option<KeyValue>> {
-        let Some(stamp) = self.stamp_before(key, revision) else { return Some(None) };
-        let value = self.view.versions.cached_value(&stamp)?;
-        Some(Some(pair(key.clone(), &stamp, value)))
+    /// Like [`before`](Self::before), but reads no disk.
+    pub(crate) fn before_in_memory(
+        &self,
+        key: &Bytes,
+        revision: Revision,
+    ) -> Result<Option<KeyValue>, OnDisk> {
+        let Some(stamp) = self.stamp_before(key, revision) else { return Ok(None) };
+        let value = self.view.versions.cached_value(&stamp).ok_or(OnDisk)?;
+        Ok(Some(pair(key.clone(), &stamp, value)))
     }
 
     /// Whether the state before a revision is readable.

@@ -7,13 +7,13 @@
 
 use std::io::ErrorKind;
 
-use crate::store::StoreError;
 use crate::store::blocks::{Blocks, Coverage};
 use crate::store::row::Position;
 use crate::store::saved_index::{IndexFile, IndexWriter};
 use crate::store::versions::Versions;
+use crate::store::{Store, StoreError, rows, summary};
 
-/// The engine is reopened when a start would replay this much, and this part of the store. A reopening takes time in proportion to the
+/// The engine is reopened after 32 MiB of rows, or 1/32 of the store if that is more. A reopening takes time in proportion to the
 /// store too, so a large one is reopened less often.
 const REPLAY_BYTES_MIN: u64 = 32 << 20;
 const REPLAY_DIVISOR: u64 = 32;
@@ -27,10 +27,21 @@ pub(super) fn reopen_if_due(blocks: &Blocks, spare_bytes: u64) -> Result<(), Sto
     let share_bytes = blocks.bytes() / REPLAY_DIVISOR;
     let is_due = blocks.engine().replay_bytes() >= share_bytes.max(raft::drawn!(REPLAY_BYTES_MIN, 2_000));
     let fits = spare_bytes >= share_bytes + SEGMENT_BYTES_MAX;
-    if is_due && fits && !raft::mutant!("replay-unbounded") {
-        blocks.engine().reopen()?;
+    if !is_due || !fits || raft::mutant!("replay-unbounded") {
+        return Ok(());
     }
-    Ok(())
+    let engine = blocks.engine();
+    let before = engine.get(rows::SUMMARY)?;
+    engine.reopen()?;
+    // sled leaves out damaged changes without an error, and the next checkpoint would hide that from the next start.
+    if summary::is_kept(engine, before.as_deref())? || raft::mutant!("reopening-unchecked") {
+        return Ok(());
+    }
+    engine.fail();
+    Err(StoreError::corrupt(
+        "reopen the store",
+        "some rows are missing or out of date; start again, which rebuilds it",
+    ))
 }
 
 /// The state of the saved index of one store.

@@ -344,6 +344,7 @@ impl SledStore {
     /// Closes and opens sled, which saves its page table. Does nothing while it is read, or if the process is short of file descriptors.
     /// No write may run. After an error, all calls fail.
     pub(super) fn reopen(&self) -> Result<(), StoreError> {
+        // These descriptors are held now, and freed just before sled needs them.
         let spare_files: io::Result<Vec<File>> =
             (0..FILES_TO_OPEN).map(|_| File::open(self.anchor.path())).collect();
         let mut db = match self.db.try_write() {

@@ -40,10 +40,22 @@ pub(crate) fn add(blocks: &Blocks, batch: &mut Vec<RowChange>) -> Result<(), Sto
 
 /// Whether a store that was just opened has the rows that its summary describes.
 pub(crate) fn matches(blocks: &Blocks) -> Result<bool, StoreError> {
+    let checksums = checksums(blocks.engine())?;
+    Ok(blocks.engine().get(rows::SUMMARY)?.is_some_and(|summary| summary == encode(checksums, blocks)))
+}
+
+/// Whether an engine that was reopened still has the summary from `before`, and the other rows that this describes. Its blocks count as
+/// present.
+pub(crate) fn is_kept(engine: &dyn Store, before: Option<&[u8]>) -> Result<bool, StoreError> {
+    let expected = before.and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_le_bytes);
+    Ok(engine.get(rows::SUMMARY)?.as_deref() == before && checksums(engine)? == expected)
+}
+
+fn checksums(engine: &dyn Store) -> Result<u32, StoreError> {
     let mut checksums = 0_u32;
-    blocks.engine().scan(&[], Some(rows::SUMMARY), &mut |key, value| {
+    engine.scan(&[], Some(rows::SUMMARY), &mut |key, value| {
         checksums = checksums.wrapping_add(checksum(key, Some(value)));
         ControlFlow::Continue(())
     })?;
-    Ok(blocks.engine().get(rows::SUMMARY)?.is_some_and(|summary| summary == encode(checksums, blocks)))
+    Ok(checksums)
 }

@@ -317,7 +317,7 @@ fn take_from_memory(history: &History, lacking: &mut Vec<(Bytes, Revision)>, pre
         if bytes >= raft::drawn!(PREVIOUS_IN_MEMORY_BYTES_MAX) {
             return true;
         }
-        let Some(before) = history.before_in_memory(key, *revision) else { return true };
+        let Ok(before) = history.before_in_memory(key, *revision) else { return true };
         bytes += before.as_ref().map_or(0, |pair| pair.value.len());
         previous.insert((key.clone(), *revision), before);
         false

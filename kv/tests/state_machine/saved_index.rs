@@ -271,3 +271,27 @@ fn a_start_replays_little_however_much_was_written_or_installed() {
     assert!(replay_bytes(&other) < REPLAY_BYTES_MAX, "{} bytes", replay_bytes(&other));
     assert_eq!(other.get(&key(35)).unwrap(), "value");
 }
+
+#[test]
+#[ignore = "ci tier"]
+fn a_reopening_that_loses_a_damaged_change_stops_the_member() {
+    use std::os::unix::fs::FileExt;
+    const LEASE: u64 = 0x1122_3344_5566_7788;
+    let mut node = TestNode::new(Kind::Sled);
+    for number in 0..33 {
+        node.put(&format!("{number}{}", "k".repeat(1 << 20)), "value");
+    }
+    node.save();
+    node.operate(Operation::GrantLease { lease: LeaseId::new(LEASE), ttl_ms: 1_000 });
+    node.save();
+
+    let db = store(&node).join("store.1/db");
+    let content = std::fs::read(&db).unwrap();
+    let id = LEASE.to_be_bytes();
+    let at =
+        (0..content.len()).rev().find(|at| content[*at] == id[0] && content[*at..].starts_with(&id)).unwrap();
+    std::fs::File::options().write(true).open(&db).unwrap().write_all_at(&[0], at as u64).unwrap();
+
+    let error = node.clean_up(usize::MAX).unwrap_err();
+    assert!(error.to_string().contains("some rows are missing"), "{error}");
+}
