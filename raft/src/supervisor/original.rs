@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::Supervisor;
-use super::decide::{Conflict, OnlyVoter, TwinVerdict, beside_original, outdated_only_voter, start_beside};
+use super::decide::{
+    Cause, Conflict, OnlyVoter, TwinVerdict, beside_original, outdated_only_voter, start_beside,
+};
 use super::twins::{SEARCH_INTERVAL, SEARCH_TIMEOUT, is_only_voter};
 use crate::node::RaftHandle;
 use crate::{address, clock, lineage, mutant};
@@ -20,10 +22,13 @@ impl Supervisor {
     pub(super) async fn ask_for_original<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> TwinVerdict {
         let Some(recorded) = recorded_address(raft) else { return TwinVerdict::Start };
         self.ask_at(&recorded, raft).await.unwrap_or_else(|| {
-            tracing::warn!(
-                recorded,
-                "no member answers at the only voter's recorded address, so it counts as moved; its old directory must not run any more"
-            );
+            // Behind NAT or a load balancer, a member may not reach its own address.
+            if !address::overlap(&self.advertised, &recorded) {
+                tracing::warn!(
+                    recorded,
+                    "no member answers at the only voter's recorded address, so it counts as moved; its old directory must not run any more"
+                );
+            }
             TwinVerdict::Start
         })
     }
@@ -35,10 +40,12 @@ impl Supervisor {
         if let Some(recorded) = recorded_address(raft) {
             while is_only_voter(raft) && self.clock.now() < deadline && !mutant!("late-original-unprobed") {
                 match self.ask_at(&recorded, raft).await {
+                    // `until_displaced` decides that, because it knows whether the log is damaged.
+                    Some(TwinVerdict::Halt(Conflict { cause: Cause::Outdated, .. })) => break,
                     // Others may have joined it meanwhile.
                     Some(TwinVerdict::Halt(conflict)) if is_only_voter(raft) => return conflict,
                     Some(TwinVerdict::Start | TwinVerdict::Halt(_)) => break,
-                    // Shorter than the original's own interval, so that this member is the one to halt.
+                    // Ask more often than the original searches, so that the copy halts first.
                     Some(TwinVerdict::Refuse { .. }) | None => {
                         clock::sleep(&*self.clock, SEARCH_INTERVAL / 4).await;
                     }
@@ -58,6 +65,7 @@ impl Supervisor {
         }
         let probing = clock::timeout(&*self.clock, SEARCH_TIMEOUT, self.prober.probe(recorded, None));
         let (mut found, probed) = join(self.search(&identity, &unlisted, SEARCH_TIMEOUT), probing).await;
+        let has_missed_twin = !unlisted.is_empty() && found.twins.is_empty();
         found.twins.retain(|twin| twin.nonce != raft.nonce());
         if let Some(conflict) =
             outdated_only_voter(&found, &raft.membership().borrow().configuration, cluster)
@@ -65,6 +73,15 @@ impl Supervisor {
             return Some(TwinVerdict::Halt(conflict));
         }
         match probed {
+            // Without the answer of the search, this may be the original as well as this very process.
+            Ok(Ok((peer, _)))
+                if has_missed_twin
+                    && peer.cluster == Some(cluster)
+                    && peer.id == raft.id()
+                    && !peer.is_recovering =>
+            {
+                None
+            }
             Ok(Ok((peer, _context))) => {
                 let parent = identity.cluster.as_ref().and_then(lineage::parent);
                 Some(beside_original(OnlyVoter { id: raft.id(), cluster, parent }, &peer, &found.twins))

@@ -33,14 +33,12 @@ pub(crate) fn beside_original(own: OnlyVoter, peer: &ProbedPeer, twins: &[Twin])
         return if peer.is_recovering { refuse } else { halt(Cause::Replaced) };
     }
     // This directory was recovered, and the original maybe too. Another old member at that address is no original, and will be fenced.
-    let Some(parent) = own.parent.filter(|_| peer.id == own.id) else { return TwinVerdict::Start };
-    let cause = if its_cluster == parent {
-        Cause::NotLost
-    } else if supersedes(its_cluster, parent) {
-        Cause::SecondCluster
-    } else {
+    // Each recovery moves a cluster's id forward, so of any two relatives one supersedes the other.
+    let is_related = supersedes(own.cluster, its_cluster) || supersedes(its_cluster, own.cluster);
+    if !is_related || peer.id != own.id {
         return TwinVerdict::Start;
-    };
+    }
+    let cause = if own.parent == Some(its_cluster) { Cause::NotLost } else { Cause::SecondCluster };
     if peer.has_leader && !peer.is_recovering { halt(cause) } else { refuse }
 }
 
@@ -76,6 +74,15 @@ mod tests {
         assert_eq!(verdict(other, &peer(one, true)), "SecondCluster");
         for (own, its) in [(FIRST, FIRST), (FIRST, one), (one, FIRST), (one, other)] {
             assert_eq!(verdict(own, &ProbedPeer { is_recovering: true, ..peer(its, false) }), "refuse");
+        }
+    }
+
+    #[test]
+    fn a_copy_that_was_recovered_twice_halts_too() {
+        let parent = child(FIRST, 1);
+        let own = OnlyVoter { id: NodeId(1), cluster: child(parent, 2), parent: Some(parent) };
+        for original in [FIRST, child(FIRST, 3), child(FIRST, 4), child(FIRST, 5)] {
+            assert!(matches!(beside_original(own, &peer(original, true), &[]), TwinVerdict::Halt(_)));
         }
     }
 
