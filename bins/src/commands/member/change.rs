@@ -24,6 +24,8 @@ use crate::output::{print, print_json};
 
 /// How often to ask for the membership while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a new voter may take to report its health.
+const REPORT_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A learner has caught up when a round takes at most this long (§4.2.1).
 const ROUND_MAX: Duration = Duration::from_secs(1);
@@ -214,13 +216,21 @@ impl Changing {
     }
 
     /// Waits until `id` answers reads. A member can vote before it has applied its log. Returns false after `wait`.
+    ///
+    /// A member of release 0.3.0 reports no health. The command then says that it cannot tell, and goes on.
     pub(super) async fn wait_for_reads(&self, id: NodeId, wait: Duration) -> Result<bool, Failure> {
-        let deadline = RealClock.now() + wait;
+        let began = RealClock.now();
+        let deadline = began + wait;
         let answers = |view: &View| view.health().members.contains_key(&id);
         while let Some(view) = self.wait(id, deadline.since(RealClock.now()), answers).await? {
             let health = view.with_reports(&self.global).await.health();
-            if health.members.get(&id).is_some_and(|it| it.why_not_serving().is_none()) {
-                return Ok(true);
+            match health.members.get(&id).filter(|it| it.why_not_serving().is_none()) {
+                Some(health) if !health.has(Obstacle::Unknown) => return Ok(true),
+                Some(_) if RealClock.now().since(began) >= REPORT_PATIENCE.min(wait) => {
+                    eprintln!("node {} does not report whether it answers reads yet", id.0);
+                    return Ok(true);
+                }
+                _ => {}
             }
             if RealClock.now() >= deadline {
                 break;
