@@ -255,21 +255,21 @@ fn replay_bytes(node: &TestNode) -> u64 {
 fn a_start_replays_little_however_much_was_written_or_installed() {
     const REPLAY_BYTES_MAX: u64 = 24 << 20;
     let mut node = TestNode::new(Kind::Sled);
-    // A key stays in its row, whatever its size.
-    let key = |number: u32| format!("{number}{}", "k".repeat(1 << 20));
+    // In the first cluster version, a large value stays in its row.
+    let value = "v".repeat(1 << 20);
     for number in 0..36 {
-        node.put(&key(number), "value");
+        node.put(&format!("k{number}"), &value);
         node.checkpoint();
     }
     assert!(replay_bytes(&node) < REPLAY_BYTES_MAX, "{} bytes", replay_bytes(&node));
-    assert_eq!(node.get(&key(0)).unwrap(), "value");
+    assert!(node.get("k0").unwrap() == value);
     restart(&mut node);
 
     let (meta, bytes) = node.snapshot();
     let mut other = TestNode::new(Kind::Sled);
     other.install(&meta, &bytes).unwrap();
     assert!(replay_bytes(&other) < REPLAY_BYTES_MAX, "{} bytes", replay_bytes(&other));
-    assert_eq!(other.get(&key(35)).unwrap(), "value");
+    assert!(other.get("k35").unwrap() == value);
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn a_reopening_that_loses_a_damaged_change_stops_the_member() {
     const LEASE: u64 = 0x1122_3344_5566_7788;
     let mut node = TestNode::new(Kind::Sled);
     for number in 0..33 {
-        node.put(&format!("{number}{}", "k".repeat(1 << 20)), "value");
+        node.put(&format!("k{number}"), &"v".repeat(1 << 20));
     }
     node.save();
     node.operate(Operation::GrantLease { lease: LeaseId::new(LEASE), ttl_ms: 1_000 });
