@@ -26,7 +26,7 @@
 //! # The time to open
 //!
 //! sled saves its page table only while it opens, and the next opening reads everything that was written since. So a store that has
-//! been open for long is [reopened](SledStore::reopen) from time to time, and a start after a crash reads only the rest.
+//! been open for long is reopened from time to time, and a start after a crash reads only the rest.
 //!
 //! # Speed and size
 //!

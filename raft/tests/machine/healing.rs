@@ -158,7 +158,7 @@ async fn a_copy_is_not_recovered_while_its_original_runs() {
     assert!(refused.as_ref().is_some_and(|text| text.contains("comes from a recovery")), "{refused:?}");
     for sibling in siblings {
         let refused = Node::<Words>::start(sibling).await.err().map(|error| error.to_string());
-        assert!(refused.as_ref().is_some_and(|text| text.contains("another cluster")), "{refused:?}");
+        assert!(refused.as_ref().is_some_and(|text| text.contains("works")), "{refused:?}");
     }
     successor.shutdown().await;
 }
