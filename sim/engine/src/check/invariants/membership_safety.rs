@@ -12,7 +12,7 @@
 //! - A learner that becomes a voter by itself has caught up (§4.2.1): it has at least the entry that made it a learner.
 //! - Only a voter is elected. It must be a voter in the newest configuration of its log, or in an older one that may
 //!   still be in force. A node that the newest configuration removes may be needed until that one is committed
-//!   (§4.2.2).
+//!   (§4.2.2). So may a learner, while another node's newest configuration makes it a voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,10 +80,14 @@ impl MembershipSafety {
     }
 
     pub fn role_changed(&mut self, node: NodeId, role: RoleName, term: Term) -> Result<(), Failure> {
+        let counts_on_it =
+            |other: &Known| other.configurations.last().is_some_and(|(_, it)| it.is_voter(node));
+        let is_counted_on = self.nodes.values().any(counts_on_it);
         let known = self.nodes.entry(node).or_default();
         (known.role, known.term, known.established) = (role, term, false);
-        let Some((index, _)) = known.configurations.last() else { return Ok(()) };
-        if role != RoleName::Leader || !known.certain || known.may_lead(node) {
+        let Some((index, configuration)) = known.configurations.last() else { return Ok(()) };
+        let is_needed_learner = is_counted_on && configuration.learners.contains(&node);
+        if role != RoleName::Leader || !known.certain || known.may_lead(node) || is_needed_learner {
             return Ok(());
         }
         let text = format!("{node} leads term {term}, and in its configuration of {index} it does not vote");
