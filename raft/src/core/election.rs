@@ -31,6 +31,9 @@ use super::ready::Event;
 use super::role::{Campaign, Cause, Follower, Role};
 use super::types::{Configuration, HardState, LogId, NodeId, Term};
 
+/// For how many election timeouts a learner leaves an election to the voters.
+const LEARNER_PATIENCE_TIMEOUTS: u32 = 10;
+
 impl Raft {
     pub(super) fn on_tick(&mut self) {
         self.tick_forwarded_reads();
@@ -224,6 +227,26 @@ impl Raft {
             && self.is_up_to_date(last)
             && !self.takes_precedence(from, last);
         self.shared.respond(from, MessageBody::PreVoteResponse { next_term, granted });
+        if !self.is_up_to_date(last) && self.must_campaign_as_learner() {
+            self.begin_pre_vote();
+        }
+    }
+
+    /// A learner that is asked for its vote is a voter in the configuration of the one that asks. If the learner's log is newer, that
+    /// configuration may have been overwritten. The asker then needs a vote that it never gets, and refuses its own to shorter logs.
+    ///
+    /// So if nobody was elected for long, the learner stands itself, like a removed node: it does not count its own vote, and hands over
+    /// once it has committed an entry (`testdata/membership/learner_is_needed_as_leader.txt`).
+    fn must_campaign_as_learner(&mut self) -> bool {
+        let ticks_min = self.shared.config.election_timeout_ticks.saturating_mul(LEARNER_PATIENCE_TIMEOUTS);
+        let has_waited = self.role.timer().is_some_and(|timer| timer.elapsed >= ticks_min);
+        let shared = &self.shared;
+        has_waited
+            && shared.configurations.current().learners.contains(&shared.id())
+            && !self.is_damaged()
+            && !shared.log.is_restarting()
+            && !shared.clock.is_bound()
+            && !crate::mutant!("learner-needed")
     }
 
     pub(super) fn on_pre_vote_response(&mut self, from: NodeId, next_term: Term, granted: bool) {
