@@ -74,7 +74,7 @@ impl Raft {
 
     /// Only voters can become candidates (§4.2.1). Two kinds of voters cannot: one whose log is restarting after a
     /// snapshot, because the end of its log is not durable yet, and one that lost entries it may have acknowledged
-    /// (`damage`).
+    /// (`damage`). `must_campaign_as_learner` has the one exception for learners.
     ///
     /// A node that the newest configuration removes can still become a candidate until it knows that this configuration
     /// is committed. It may be the only one that has the configuration, and then no node with a shorter log could be
