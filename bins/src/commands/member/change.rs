@@ -27,6 +27,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a new voter may take to report its health.
 const REPORT_PATIENCE: Duration = Duration::from_secs(5);
 
+/// Whether a voter answers reads.
+pub(super) enum Reads {
+    Answered,
+    NotYet,
+    /// Its report of health does not arrive. A member of release 0.3.0 sends none.
+    Unknown,
+}
+
 /// A learner has caught up when a round takes at most this long (§4.2.1).
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
@@ -215,20 +223,17 @@ impl Changing {
         .await
     }
 
-    /// Waits until `id` answers reads. A member can vote before it has applied its log. Returns false after `wait`.
-    ///
-    /// A member of release 0.3.0 reports no health. The command then says that it cannot tell, and goes on.
-    pub(super) async fn wait_for_reads(&self, id: NodeId, wait: Duration) -> Result<bool, Failure> {
+    /// Waits until `id` answers reads. A member can vote before it has applied its log. Looks at least once.
+    pub(super) async fn wait_for_reads(&self, id: NodeId, wait: Duration) -> Result<Reads, Failure> {
         let began = RealClock.now();
         let deadline = began + wait;
         let answers = |view: &View| view.health().members.contains_key(&id);
         while let Some(view) = self.wait(id, deadline.since(RealClock.now()), answers).await? {
             let health = view.with_reports(&self.global).await.health();
             match health.members.get(&id).filter(|it| it.why_not_serving().is_none()) {
-                Some(health) if !health.has(Obstacle::Unknown) => return Ok(true),
+                Some(health) if !health.has(Obstacle::Unknown) => return Ok(Reads::Answered),
                 Some(_) if RealClock.now().since(began) >= REPORT_PATIENCE.min(wait) => {
-                    eprintln!("node {} does not report whether it answers reads yet", id.0);
-                    return Ok(true);
+                    return Ok(Reads::Unknown);
                 }
                 _ => {}
             }
@@ -237,7 +242,7 @@ impl Changing {
             }
             clock::sleep(&RealClock, POLL_INTERVAL).await;
         }
-        Ok(false)
+        Ok(Reads::NotYet)
     }
 
     /// Waits until `id` has caught up (§4.2.1), and knows whether its disk is large enough. The view has the members' reports.

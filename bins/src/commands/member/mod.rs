@@ -33,7 +33,7 @@ use crate::failure::Failure;
 use crate::output::json::json_id;
 use crate::output::{print, print_json};
 
-use change::{Changing, Verdict, is_nothing};
+use change::{Changing, Reads, Verdict, is_nothing};
 use view::{View, client_address};
 
 pub(crate) use names::Names;
@@ -119,23 +119,23 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let view = add_learner(&changing, view, &args.member, !args.learner).await?;
     let wait = args.wait.wait;
     let deadline = RealClock.now() + wait;
-    let role = match view.role(id) {
-        Some(MemberRole::Learner) => "a learner",
-        Some(MemberRole::Joining) if wait.is_zero() => "joining",
-        _ if wait.is_zero() => "a voter",
+    let state = match view.role(id) {
+        Some(MemberRole::Learner) => "is a learner",
+        Some(MemberRole::Joining) if wait.is_zero() => "is joining",
         _ => {
-            if changing.wait_for_vote(id, wait).await?.is_none() {
+            if !wait.is_zero() && changing.wait_for_vote(id, wait).await?.is_none() {
                 return Err(changing.still_behind(id, "it becomes a voter as soon as it has").await);
             }
-            if !changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
-                let text =
-                    format!("member {} votes, but does not answer reads yet; `raftkv status` says why", id.0);
-                return Err(Failure::Negative(text));
+            let not_yet = "votes, but does not answer reads yet; `raftkv status` says why";
+            match changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
+                Reads::Answered => "is a voter",
+                Reads::Unknown => "votes, but does not report whether it answers reads",
+                Reads::NotYet if wait.is_zero() => not_yet,
+                Reads::NotYet => return Err(Failure::Negative(format!("member {} {not_yet}", id.0))),
             }
-            "a voter"
         }
     };
-    changing.print_done(&format!("member {} is {role}", id.0)).await?;
+    changing.print_done(&format!("member {} {state}", id.0)).await?;
     Ok(ExitCode::SUCCESS)
 }
 
