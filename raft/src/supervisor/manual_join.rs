@@ -152,6 +152,9 @@ async fn ask_for_id(
         let mut reasons = Vec::new();
         for peer in &others {
             match supervisor.prober.find(peer, &own.address).await {
+                Ok(Found { by, member }) if member == Some(by) => {
+                    reasons.push(format!("the member at {peer} is itself still recorded at {}", own.address));
+                }
                 Ok(Found { by, member }) => {
                     // A member that is behind may still have the id of a former self.
                     id = id.max(member);
