@@ -90,9 +90,10 @@ impl Raft {
             !shared.is_configuration_committed()
                 && shared.configurations.since(shared.commit).any(|known| known.is_voter(shared.id()))
         };
+        let is_voter = shared.is_voter() || crate::mutant!("learner-campaigns");
         !matches!(self.role, Role::Leader(_))
             && !self.is_damaged()
-            && (shared.is_voter() || (was_voter() && !crate::mutant!("removed-needed")))
+            && (is_voter || (was_voter() && !crate::mutant!("removed-needed")))
             && !shared.log.is_restarting()
     }
 
