@@ -62,7 +62,7 @@ impl VoterTarget {
         pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
     }
 
-    /// Whether writes must wait for a moment, because the member has just started, and may yet find a copy of itself that leads too.
+    /// Whether writes and linearizable reads must wait for a moment, because the member has just started, and may yet find a copy of itself that leads too.
     #[must_use]
     pub fn awaits_twin_search(&self) -> bool {
         lock(&self.0).awaits_twin_search

@@ -99,6 +99,8 @@ pub(crate) struct Supervisor {
     advertised: String,
     naming: Naming,
     list: ReadMemberList,
+    /// Without self-healing: the addresses in the list, which never changes.
+    fixed_addresses: Vec<String>,
     dir: Arc<dyn MemberDir>,
     clock: SharedClock,
     tick: Duration,
@@ -144,6 +146,7 @@ impl Supervisor {
             life_cycle: Mutex::new(LifeCycle::new(start)),
             naming,
             list,
+            fixed_addresses: Vec::new(),
             dir,
             prober: Prober::new(Arc::clone(&clock), net, options.peer.clone()),
             clock,
@@ -169,7 +172,9 @@ impl Supervisor {
         environment: &Environment,
     ) -> Self {
         let (start, list) = StartOptions::without_names(others);
-        Self::new(start, Arc::new(move || Ok(list.clone())), naming, dir, options, environment)
+        let supervisor =
+            Self::new(start, Arc::new(move || Ok(list.clone())), naming, dir, options, environment);
+        Self { fixed_addresses: others.to_vec(), ..supervisor }
     }
 
     pub(crate) fn life_cycle(&self) -> MutexGuard<'_, LifeCycle> {

@@ -11,7 +11,7 @@ use super::reconcile::{self, Leader};
 use crate::address::overlap;
 use crate::node::{RaftHandle, StopReason};
 use crate::transport::{PeerState, Reach};
-use crate::{clock, lineage};
+use crate::{clock, lineage, mutant};
 
 /// The time between two rounds of probes, while the member runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,8 +80,11 @@ impl Supervisor {
     /// Returns when a listed address says that this member must not go on. The transport hears that only from members that this one
     /// knows, and all of those may have been replaced while it was away.
     async fn must_leave<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Departure {
-        // Without self-healing, only two recoveries of one cluster can run beside each other unnoticed.
-        if !self.heals() && (!self.is_cluster_recovered().await || crate::mutant!("guard-blind")) {
+        // Without self-healing, only a recovered cluster looks for all kinds of split brain, because there may be two recoveries.
+        if !self.heals() && !self.is_cluster_recovered().await {
+            return self.until_replaced_at_new_address(raft).await;
+        }
+        if !self.heals() && mutant!("guard-blind") {
             return pending().await;
         }
         // A single voter serves at once. Of two that start together, the later one finds the other now.
@@ -98,6 +101,25 @@ impl Supervisor {
                 _ => clock::sleep(&*self.clock, CHECK_INTERVAL).await,
             }
         }
+    }
+
+    /// A member that was recovered at a new address fences the old ones only if they reach it, and the transport dials the recorded
+    /// address. So this probes those listed addresses that no member has.
+    async fn until_replaced_at_new_address<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> Departure {
+        while let Some(cluster) = raft.cluster() {
+            let configuration = Arc::clone(&raft.membership().borrow().configuration);
+            let mut undialed = self.fixed_addresses.clone();
+            undialed.retain(|listed| !configuration.nodes.values().any(|it| overlap(&it.address, listed)));
+            if undialed.is_empty() || mutant!("moved-recovery-unprobed") {
+                break;
+            }
+            let round = self.prober.probe_all(&undialed).await;
+            if round.peers().iter().any(|peer| decide::has_replaced(peer, cluster)) {
+                return Departure::Removed;
+            }
+            clock::sleep(&*self.clock, CHECK_INTERVAL).await;
+        }
+        pending().await
     }
 
     pub(super) async fn is_cluster_recovered(&self) -> bool {
@@ -169,7 +191,7 @@ impl Supervisor {
         let view = self.view(list.clone().unwrap_or_default(), Phase::Left { is_removed }, others).await?;
         let step = self.decide(&view);
         if let Some(fence) = decide::fence_to_remember(&view, &step)
-            && !(list.is_err() && crate::mutant!("fence-needs-list"))
+            && !(list.is_err() && mutant!("fence-needs-list"))
         {
             self.store_halt_marker(&fence).await?;
         }

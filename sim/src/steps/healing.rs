@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kv::backup::{self, REVISION_BUMP};
+use kv::client::Consistency;
 use kv::command::{KeyRange, Operation, Put, Range, Response};
 use kv::internal::{Host, supervise};
 use kv::recovery::{DataDir, Plan, Recovery};
@@ -58,6 +59,12 @@ impl Service for Store {
 
     fn read(&self, reader: &KvReader) -> (Index, Keys) {
         (reader.applied().index, keys(reader))
+    }
+
+    async fn answers_read(pods: &Pods<Self>, pod: usize) -> bool {
+        let Some(api) = pods.configure(pod, |it| it.attachment.clone()) else { return false };
+        let read = api.data().range(Range::of(KeyRange::Prefix("k".into())), Consistency::Linearizable);
+        matches!(timeout(&pods.clock(), Duration::from_millis(500), read).await, Ok(Ok(_)))
     }
 
     async fn serve(pods: &Pods<Self>, pod: usize, seed: u64, disk: &SimDisk) -> Result<(), String> {

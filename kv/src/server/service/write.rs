@@ -118,7 +118,7 @@ impl Service {
         let (service, body, compressed) = (Arc::clone(self), body.clone(), compressed.clone());
         Ok(Running::new(async move {
             if must_wait {
-                service.until_writes_may_begin(timeout).await?;
+                service.wait_while(Self::why_writes_wait, timeout).await?;
             }
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
@@ -141,22 +141,33 @@ impl Service {
         target.holds_writes(&node.membership.borrow().configuration)
     }
 
+    /// A member that may be an outdated copy of the only voter neither takes writes nor answers linearizable reads.
+    pub(super) fn why_requests_wait(&self) -> Option<&'static str> {
+        let may_be_copy = self.voter_target.get()?.awaits_twin_search();
+        may_be_copy.then_some("this member has just started, and checks that no copy of it runs")
+    }
+
     fn why_writes_wait(&self) -> Option<&'static str> {
         // Before its node runs, a member refuses writes anyway.
         self.local.node()?;
-        if self.voter_target.get()?.awaits_twin_search() {
-            return Some("this member has just started, and checks that no copy of it runs");
+        if let Some(why) = self.why_requests_wait() {
+            return Some(why);
         }
         self.holds_writes().then_some(
             "after a restore or with --restore, the only voter takes no writes; start the other members, or take them off the list",
         )
     }
 
-    /// Gives up after half of the client's `timeout`, so that the client learns the reason, and that nothing was done.
-    async fn until_writes_may_begin(&self, timeout: Duration) -> Result<(), ServerReason> {
+    /// Waits while `why` has a reason. Gives up after half of the client's `timeout`, so that the client learns the reason, and that nothing
+    /// was done.
+    pub(super) async fn wait_while(
+        &self,
+        why: fn(&Self) -> Option<&'static str>,
+        timeout: Duration,
+    ) -> Result<(), ServerReason> {
         let clock = &*self.local.clock;
         let deadline = clock.now() + timeout / 2;
-        while let Some(what) = self.why_writes_wait() {
+        while let Some(what) = why(self) {
             if clock.now() >= deadline {
                 return Err(ServerReason::Overloaded { what: what.to_owned() });
             }

@@ -96,7 +96,7 @@ pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,
 };
 pub(crate) use view::{LoneWrites, Rejections};
-pub(crate) use with_data::fence_to_remember;
+pub(crate) use with_data::{fence_to_remember, has_replaced};
 pub(crate) use write_pause::{WritePause, write_pause};
 
 /// The decisions of one process.

@@ -55,12 +55,18 @@ pub(crate) fn start_beside(twins: &[Twin], cluster: u128) -> TwinVerdict {
 
 /// Twins that start together pass the first search, because none listens yet. If they are the only voter, as after a recovery, each
 /// would lead. Of any two, the later one finds the other in its second search. It only ends, because the other may be ending too.
+///
+/// If a learner answers too, this is no such start: the member has moved, and its old machine has booted. That must halt for good.
 pub(crate) fn first_write_beside(
     found: &Findings,
     configuration: &Configuration,
     cluster: u128,
 ) -> TwinVerdict {
     if let Some(conflict) = outdated_only_voter(found, configuration, cluster) {
+        return TwinVerdict::Halt(conflict);
+    }
+    let has_learner = !found.other_members.is_empty() && !mutant!("old-machine-retries");
+    if has_learner && let Some(conflict) = twin_in_the_cluster(&found.twins, cluster) {
         return TwinVerdict::Halt(conflict);
     }
     match found.twins.first() {

@@ -134,11 +134,15 @@ fn may_lack_lone_writes(view: &View, peer: &ProbedPeer) -> bool {
     peer.lone_writes == LoneWrites::Unconfirmed && !view.sights.iter().any(confirms)
 }
 
-/// The nodes whose cluster was recovered from that of this member, directly or in several steps. One that is about to recover again
-/// serves nobody, and may yet be refused because this member's cluster works.
+/// Whether the peer's cluster was recovered from `cluster`, directly or in several steps. A peer that is about to recover again
+/// serves nobody, and may yet be refused because `cluster` works.
+pub(crate) fn has_replaced(peer: &ProbedPeer, cluster: u128) -> bool {
+    let serves = !peer.is_recovering || mutant!("claimant-fences");
+    serves && peer.replaces(cluster)
+}
+
 fn successors<'a>(own: &MemberState, view: &'a View) -> Vec<&'a ProbedPeer> {
-    let serves = |peer: &&ProbedPeer| !peer.is_recovering || mutant!("claimant-fences");
-    view.sights.iter().filter(serves).filter(|peer| peer.replaces(own.cluster)).collect()
+    view.sights.iter().filter(|peer| has_replaced(peer, own.cluster)).collect()
 }
 
 /// A volume from before a recovery is not needed if the recovery has kept every write in its log.

@@ -273,20 +273,24 @@ impl<S: Service> Operator<'_, S> {
         self.pods.start(original);
         self.wait_for_leader(&[original]).await?;
 
-        if self.random.chance(500) {
+        if S::HAS_FLAGS && Random::stream(self.context.seed, "a move with a learner").chance(350) {
+            self.move_with_learner(original, copy).await?;
+        } else if self.random.chance(500) {
             self.pods.start(copy);
             self.expect_no_start(original, copy).await?;
+            self.expect_undisturbed(&[original])?;
         } else {
             // It cannot tell yet that it has not moved. Writes that it takes meanwhile would be the operator's to choose.
             self.pods.set_clients(false);
             self.pass(PATIENCE_NS).await?;
             self.cut_off(copy, true);
             self.pods.start(copy);
+            self.expect_no_read_before_start(copy).await?;
             self.wait_for_leader(&[copy]).await?;
             self.cut_off(copy, false);
             self.wait(ONE_PROCESS, || self.pods.halt_marker(copy).is_some()).await?;
+            self.expect_undisturbed(&[original])?;
         }
-        self.expect_undisturbed(&[original])?;
 
         self.wipe(&[copy]);
         for pod in [original, copy] {
@@ -294,6 +298,52 @@ impl<S: Service> Operator<'_, S> {
         }
         self.pods.set_clients(true);
         self.start_all();
+        Ok(())
+    }
+
+    /// The only voter moves to the pod `new`, and then its old machine boots. That must halt, and the moved member go on. In the end,
+    /// the member is back on the pod `old`, alone.
+    async fn move_with_learner(&mut self, old: usize, new: usize) -> Result<(), Failure> {
+        let Some(learner) = (0..self.size).find(|pod| ![old, new].contains(pod)) else { return Ok(()) };
+        let pods = [old, new, learner];
+        pods.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = false));
+        self.pods.stop(old);
+        self.pods.start(old);
+        let learner_id = self.add_learner(learner).await?;
+
+        self.pods.swap_volume(new, Some(self.pods.copy_volume(old)));
+        self.pods.start(new);
+        let address = format!("p{new}:peer");
+        let knows_address = |pod| {
+            let members = self.committed_members(pod);
+            members.is_some_and(|it| it.nodes.values().any(|member| member.address.contains(&address)))
+        };
+        self.wait("a moved member records its address", || knows_address(learner)).await?;
+        self.pass(PATIENCE_NS / 2).await?;
+        self.pods.start(old);
+        let has_halted = |pod| self.pods.halt_marker(pod).is_some();
+        self.wait(ONE_PROCESS, || has_halted(old) || has_halted(new)).await?;
+        self.expect_undisturbed(&[new])?;
+
+        self.replace_member(learner_id, None).await?;
+        self.wipe(&[learner]);
+        self.pods.swap_volume(old, Some(self.pods.swap_volume(new, None)));
+        pods.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = true));
+        Ok(())
+    }
+
+    /// While it still searches for its original, a copy would answer from an outdated state.
+    async fn expect_no_read_before_start(&self, copy: usize) -> Result<(), Failure> {
+        let end_ns = self.context.time.now_ns() + PATIENCE_NS;
+        while self.pods.raft(copy).is_none() && self.context.time.now_ns() < end_ns {
+            if S::answers_read(&self.pods, copy).await && self.pods.raft(copy).is_none() {
+                return Err(Failure::new(
+                    ONE_PROCESS,
+                    format!("p{copy} answers a read before its search has ended"),
+                ));
+            }
+            self.pass(PATIENCE_NS / 50).await?;
+        }
         Ok(())
     }
 

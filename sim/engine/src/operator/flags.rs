@@ -8,10 +8,12 @@ use raft::core::{Change, Configuration, Member, NodeId, RoleName};
 use raft::supervisor::decide::Bootstrap;
 use raft::supervisor::next_id;
 
-use super::{Operator, PATIENCE_NS, Service, pods};
+use super::{Operator, PATIENCE_NS, PODS, Service, pods};
 use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
+
+const FENCED_STAYS: &str = "a fenced member stays stopped";
 
 /// What a restored member says once it has been refused too often.
 const GIVEN_UP: &str = "has found another cluster at its last starts";
@@ -96,13 +98,42 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// The configuration on a pod, if it is committed.
-    fn committed_members(&self, pod: usize) -> Option<Arc<Configuration>> {
+    pub(super) fn committed_members(&self, pod: usize) -> Option<Arc<Configuration>> {
         let membership = self.pods.raft(pod)?.membership().borrow().clone();
         membership.committed.then_some(membership.configuration)
     }
 
+    /// Does what `etcdctl member add --learner` does, and starts the empty pod. Returns its id.
+    pub(super) async fn add_learner(&self, pod: usize) -> Result<NodeId, Failure> {
+        let leader = || {
+            let mut members = (0..self.size).filter_map(|pod| self.pods.raft(pod));
+            members.find(|raft| raft.leadership().borrow().role == RoleName::Leader)
+        };
+        let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
+        while self.context.time.now_ns() < end_ns {
+            self.pass(SECOND / 4).await?;
+            let Some(leader) = leader() else { continue };
+            let configuration = Arc::clone(&leader.membership().borrow().configuration);
+            if let Some(&id) = configuration.learners.first() {
+                self.pods.configure(pod, |it| it.founding.0 = Bootstrap::Never);
+                self.pods.start(pod);
+                let has_joined = || self.committed_members(pod).is_some_and(|it| it.contains(id));
+                self.wait("an empty member joins", has_joined).await?;
+                self.pods.configure(pod, |it| it.founding.0 = Bootstrap::WithAll);
+                return Ok(id);
+            }
+            let member = Member::at(&format!("p{pod}:peer"));
+            let change = Change::AddLearner { id: next_id(&configuration), member, joining: false };
+            self.pods.note(&format!("the operator asks the leader for {change:?}"));
+            let _ =
+                timeout(&self.pods.clock(), Duration::from_secs(2), leader.change_membership(vec![change]))
+                    .await;
+        }
+        Err(Failure::new("liveness", format!("p{pod} is not added; {}", self.describe())))
+    }
+
     /// What `etcdctl member remove` does, and `etcdctl member add` if there is an address.
-    async fn replace_member(&self, former: NodeId, address: Option<&str>) -> Result<(), Failure> {
+    pub(super) async fn replace_member(&self, former: NodeId, address: Option<&str>) -> Result<(), Failure> {
         let end_ns = self.context.time.now_ns() + HEAL_NS_MAX;
         while self.context.time.now_ns() < end_ns {
             self.pass(SECOND / 4).await?;
@@ -284,6 +315,12 @@ impl<S: Service> Operator<'_, S> {
         order.iter().for_each(|pod| self.pods.configure(*pod, |it| it.heals = false));
         self.recover(&[recovered])?;
         self.pods.allow_exit("stops with its data in place");
+        if S::HAS_FLAGS && self.size < PODS && Random::stream(self.context.seed, "a new address").chance(400)
+        {
+            self.fence_from_new_address(recovered, others).await?;
+            self.turn_healing_on();
+            return self.decide().await;
+        }
         self.pods.start(recovered);
         self.wait("a recovered member starts", || self.pods.raft(recovered).is_some()).await?;
         for &pod in others {
@@ -300,11 +337,32 @@ impl<S: Service> Operator<'_, S> {
         others.iter().for_each(|pod| self.pods.start(*pod));
         self.pass(PATIENCE_NS / 2).await?;
         if others.iter().any(|pod| self.pods.raft(*pod).is_some()) {
-            return Err(Failure::new("a fenced member stays stopped", self.describe()));
+            return Err(Failure::new(FENCED_STAYS, self.describe()));
         }
         self.pods.swap_volume(recovered, Some(volume));
         self.turn_healing_on();
         self.decide().await
+    }
+
+    /// The recovered member runs on a spare pod for a while. The `others` know its new address only from their flags.
+    async fn fence_from_new_address(&self, recovered: usize, others: &[usize]) -> Result<(), Failure> {
+        let spare = PODS - 1;
+        let mut list = pods::list(self.size);
+        list.insert(pods::name(recovered), format!("p{spare}:peer"));
+        self.pods.swap_volume(spare, Some(self.pods.swap_volume(recovered, None)));
+        self.pods.configure(spare, |it| (it.name, it.heals) = (recovered, false));
+        others.iter().chain([&spare]).for_each(|pod| self.pods.set_list(*pod, list.clone()));
+        self.pods.start(spare);
+        self.wait("a recovered member starts", || self.pods.raft(spare).is_some()).await?;
+
+        others.iter().for_each(|pod| self.pods.start(*pod));
+        self.wait(FENCED_STAYS, || others.iter().all(|pod| self.pods.halt_marker(*pod).is_some())).await?;
+
+        self.stop_all();
+        self.pods.swap_volume(recovered, Some(self.pods.swap_volume(spare, None)));
+        self.pods.configure(spare, |it| (it.name, it.heals) = (spare, true));
+        others.iter().chain([&spare]).for_each(|pod| self.pods.set_list(*pod, pods::list(self.size)));
+        Ok(())
     }
 
     /// A self-healing member begins alone then. It must acknowledge no write, because the others may return.

@@ -54,6 +54,12 @@ pub trait Service: Clone + Send + Sync + 'static {
     /// The last entry in a member's state, and the keys of the writes in it.
     fn read(&self, reader: &Self::Reader) -> (Index, Keys);
 
+    /// Whether the process on a pod answers a client's linearizable read now. Only a program whose clients do not wait for
+    /// [`Pods::started`] needs to try.
+    fn answers_read(_: &Pods<Self>, _pod: usize) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
+
     /// The process on a pod, with a client that writes through its member. Returns when it ends by itself, with its message if it fails.
     fn serve(
         pods: &Pods<Self>,
