@@ -11,6 +11,7 @@ pub use crate::history::{damaged_outlines, is_outline_foreign};
 pub use crate::machine::encoding::{ValueError, encode_intact, is_same_value};
 pub use crate::machine::node::typed_node;
 pub use crate::node::disk_health::DiskHealth;
+pub use crate::node::election_hold::ElectionHold;
 pub use crate::node::handle::{
     disk_health, is_own_address, is_ping_answered, join_requested, propose_compaction, propose_rewriting,
     set_can_lead, set_unfit_to_lead, spare_space, stranded,

@@ -158,7 +158,7 @@ pub(super) async fn run(
             Some(State::empty(ValueFile::create(disk.clone(), scratch.clone()).map_err(failed)?, limits));
         Ok(OldMachine { disk, scratch, limits, progress, applied: Applied::default(), state, done })
     };
-    let raft = start_again(&options, environment, open).await?;
+    let raft = start_again(&options, environment, &raft::internal::ElectionHold::default(), open).await?;
     let answer = async {
         while let Some(call) = requests.recv().await {
             if call.request == ROLL_CALL {

@@ -33,7 +33,7 @@ use std::time::Duration;
 use raft::blocking::run_on;
 use raft::clock::{self, Monotonic, SharedClock};
 use raft::disk::DirLock;
-use raft::internal::start_when_space_allows;
+use raft::internal::{ElectionHold, start_when_space_allows};
 use raft::node::{Environment, NodeOptions, RaftHandle, StartError};
 use raft::state_machine::{StateMachine, StateMachineError};
 use raft::wal::WalOptions;
@@ -57,6 +57,7 @@ const COPY_SEGMENT_BYTES: u64 = 4 << 20;
 pub(crate) async fn start<S, F>(
     options: NodeOptions,
     environment: Environment,
+    hold: &ElectionHold,
     kv: KvOptions,
     open: F,
 ) -> Result<RaftHandle<S::Response>, StartError>
@@ -78,12 +79,13 @@ where
             opened
         }
     };
-    match Box::pin(start_when_space_allows(options.clone(), environment.clone(), open_unless_old)).await {
+    match Box::pin(start_when_space_allows(options.clone(), environment.clone(), hold, open_unless_old)).await
+    {
         Err(_) if is_old.load(Ordering::Relaxed) => {}
         started => return started,
     }
     Box::pin(migrate(&options, &environment, kv)).await?;
-    Box::pin(start_again(&options, &environment, open)).await
+    Box::pin(start_again(&options, &environment, hold, open)).await
 }
 
 async fn migrate(options: &NodeOptions, environment: &Environment, kv: KvOptions) -> Result<(), StartError> {
@@ -143,6 +145,7 @@ async fn lock(environment: &Environment, dir: &Path) -> Result<DirLock, StartErr
 async fn start_again<S, F>(
     options: &NodeOptions,
     environment: &Environment,
+    hold: &ElectionHold,
     open: F,
 ) -> Result<RaftHandle<S::Response>, StartError>
 where
@@ -151,7 +154,9 @@ where
 {
     let deadline = environment.clock.now() + RELEASE_TIMEOUT;
     loop {
-        match Box::pin(start_when_space_allows(options.clone(), environment.clone(), open.clone())).await {
+        match Box::pin(start_when_space_allows(options.clone(), environment.clone(), hold, open.clone()))
+            .await
+        {
             Err(StartError::Listen { .. }) if environment.clock.now() < deadline => {}
             started => return started,
         }

@@ -117,7 +117,7 @@ impl Node {
         let server = Server::listen(server, &environment)
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
-        server.service.voter_target.get_or_init(|| voter_target);
+        server.service.voter_target.get_or_init(|| Arc::clone(&voter_target));
         server.service.local.listed.get_or_init(|| options.members.clone());
         server.service.local.free_low_bytes.get_or_init(|| options.space.low_bytes);
         options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
@@ -139,7 +139,8 @@ impl Node {
         });
         let (calls_in, calls) = mpsc::channel(CALLS_WAITING_MAX);
         let other_requests = options.requests.replace(calls_in);
-        let raft = migration::start(options, environment, migrated, open).await?;
+        let raft =
+            migration::start(options, environment, &voter_target.election_hold, migrated, open).await?;
         let Some(OpenedStore { reader, lost_store, had_joined }) =
             opened.lock().unwrap_or_else(PoisonError::into_inner).take()
         else {

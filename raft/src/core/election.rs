@@ -233,8 +233,8 @@ impl Raft {
         }
     }
 
-    /// A learner that is asked for its vote is a voter in the configuration of the one that asks. If the learner's log is newer, that
-    /// configuration may have been overwritten. The asker then needs a vote that it never gets, and refuses its own to shorter logs.
+    /// A voter may hold an uncommitted configuration that promotes this learner. It needs the learner's vote, but the learner's log is
+    /// newer. It also refuses its own vote to the voters with shorter logs. Then only this learner can win.
     ///
     /// So if nobody was elected for long, the learner stands itself, like a removed node: it does not count its own vote, and hands over
     /// once it has committed an entry (`testdata/membership/learner_is_needed_as_leader.txt`).

@@ -285,8 +285,7 @@ impl Calls {
     }
 
     fn holds_writes(&self) -> bool {
-        self.voter_target.awaits_twin_search()
-            || self.voter_target.holds_writes(&self.raft.membership().borrow().configuration)
+        self.voter_target.holds_writes(&self.raft.membership().borrow().configuration)
     }
 
     /// On the leader: appends an entry, and waits until it is applied.

@@ -322,7 +322,7 @@ impl Program for Service {
             };
             Ok(Replica::new(shared, observer, position).running_in(dir.disk, dir.path))
         };
-        let raft = start_when_space_allows(options, environment.clone(), open).await?;
+        let raft = start_when_space_allows(options, environment.clone(), &target.election_hold, open).await?;
         if let Some(unix_ms) = wall_clock {
             let worker = environment.blocking.worker("journal");
             raft.journal().keep_in(environment.disk, self.dir.path.clone(), worker, unix_ms());

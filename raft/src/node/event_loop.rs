@@ -22,6 +22,7 @@ use crate::why::Journal;
 use super::conflicts::Conflicts;
 use super::disk_health::{DiskMonitor, SharedDiskHealth};
 use super::divergence::Divergence;
+use super::election_hold::ElectionHold;
 use super::follower_room::{FollowerRooms, Reporter};
 use super::handle::{Leadership, ReadWaiter, Request, StopReason};
 use super::intact_states::IntactStates;
@@ -84,10 +85,11 @@ pub(crate) struct EventLoop<S: StateMachine> {
     pub(super) room_reporter: Reporter,
     pub(super) log_sizes: LogSizes,
     pub(super) voter_space: VoterSpace,
+    election_hold: ElectionHold,
     clock: SharedClock,
 }
 
-/// The values that handles can watch.
+/// The values that the loop shares with its handles and its supervisor.
 pub(crate) struct Watched {
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) membership: watch::Sender<Membership>,
@@ -96,6 +98,7 @@ pub(crate) struct Watched {
     pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) disk_health: SharedDiskHealth,
     pub(crate) is_stranded: watch::Sender<bool>,
+    pub(crate) election_hold: ElectionHold,
 }
 
 impl<S: StateMachine> EventLoop<S> {
@@ -117,6 +120,7 @@ impl<S: StateMachine> EventLoop<S> {
             room_reporter: Reporter::default(),
             log_sizes: LogSizes::default(),
             voter_space: VoterSpace::new(),
+            election_hold: watched.election_hold,
             raft,
             storage,
             pending: Pending::new(options.core.id, timeout_ticks),
@@ -269,7 +273,9 @@ impl<S: StateMachine> EventLoop<S> {
         self.raft.set_declines_handover(
             self.priorities.declines_handover.load(std::sync::atomic::Ordering::Relaxed),
         );
-        self.raft.tick();
+        if !self.election_hold.stops_timer(self.raft.configuration(), self.options.core.id) {
+            self.raft.tick();
+        }
         if self.pending.tick(self.raft.role() == RoleName::Leader) {
             self.storage.give_up_waiting();
         }

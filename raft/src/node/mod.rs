@@ -36,6 +36,7 @@ mod discarding;
 pub(crate) mod disk_health;
 mod divergence;
 mod effects;
+pub(crate) mod election_hold;
 mod event_loop;
 mod events;
 mod follower_room;

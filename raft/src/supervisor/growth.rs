@@ -21,6 +21,7 @@ use crate::core::{Configuration, NodeId};
 use crate::datadir::remove::{self, Replacement};
 use crate::datadir::{self, RESTORED_ALONE};
 use crate::mutant;
+use crate::node::election_hold::ElectionHold;
 use crate::node::{Membership, RaftHandle, StartError};
 use crate::supervisor::decide::{self, List, LocalState, Step, View, WritePause};
 use crate::transport::Reach;
@@ -36,21 +37,25 @@ pub(super) const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
 
 /// How many voters a member waits for, and whether it takes writes yet. By default it waits for nothing.
 #[derive(Debug, Default)]
-pub struct VoterTarget(Mutex<Target>);
+pub struct VoterTarget {
+    target: Mutex<Target>,
+    /// On from before a node starts until it has searched for copies of itself.
+    pub election_hold: ElectionHold,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Target {
     voters: usize,
     /// Whether rule 2 applies.
     pauses_writes: bool,
-    awaits_twin_search: bool,
 }
 
 impl VoterTarget {
     /// Why the member is not ready in this configuration.
     #[must_use]
     pub fn obstacle(&self, configuration: &Configuration) -> Option<&'static str> {
-        let is_growing = configuration.voters.len() < lock(&self.0).voters && !mutant!("ready-while-growing");
+        let is_growing =
+            configuration.voters.len() < lock(&self.target).voters && !mutant!("ready-while-growing");
         is_growing
             .then_some("too few of the listed members vote; start the others, or take them off the list")
     }
@@ -58,24 +63,14 @@ impl VoterTarget {
     /// Whether the member must not take writes as the leader of this configuration.
     #[must_use]
     pub fn holds_writes(&self, configuration: &Configuration) -> bool {
-        let Target { voters, pauses_writes, .. } = *lock(&self.0);
+        let Target { voters, pauses_writes } = *lock(&self.target);
         pauses_writes && voters > 1 && configuration.voters.len() == 1 && !mutant!("restorer-writes-alone")
-    }
-
-    /// Whether writes and linearizable reads must wait for a moment, because the member has just started, and may yet find a copy of itself that leads too.
-    #[must_use]
-    pub fn awaits_twin_search(&self) -> bool {
-        lock(&self.0).awaits_twin_search
-    }
-
-    pub(super) fn set_awaits_twin_search(&self, awaits: bool) {
-        lock(&self.0).awaits_twin_search = awaits;
     }
 
     /// Sets the target for a member that is about to start. An empty list stands for one that is not known yet.
     fn reset(&self, list: &List, pauses_writes: bool) {
         let listed = if list.is_empty() { REDUNDANT_VOTERS } else { list.len() };
-        let mut target = lock(&self.0);
+        let mut target = lock(&self.target);
         target.voters = listed.min(REDUNDANT_VOTERS);
         target.pauses_writes = pauses_writes;
     }
@@ -86,7 +81,7 @@ impl VoterTarget {
     }
 
     fn set(&self, voters: usize) {
-        lock(&self.0).voters = voters;
+        lock(&self.target).voters = voters;
     }
 }
 
@@ -211,7 +206,7 @@ impl Supervisor {
             }
             is_first_round = false;
             if votes && membership.committed && voters >= wanted {
-                let has_paused = lock(&self.voter_target.0).pauses_writes;
+                let has_paused = lock(&self.voter_target.target).pauses_writes;
                 if has_paused && let Err(error) = self.record_pause(false).await {
                     tracing::warn!("{error}");
                 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Supervisor;
-use super::decide::{self, DiskState, List, ManualStart, NO_ID, Stage};
+use super::decide::{self, DiskState, JoinerId, List, ManualStart, NO_ID, Stage};
 use super::error::PrepareError;
 use super::growth::LONE_LIST_PATIENCE;
 use super::intent::ReadMemberList;
@@ -152,9 +152,6 @@ async fn ask_for_id(
         let mut reasons = Vec::new();
         for peer in &others {
             match supervisor.prober.find(peer, &own.address).await {
-                Ok(Found { by, member }) if member == Some(by) => {
-                    reasons.push(format!("the member at {peer} is itself still recorded at {}", own.address));
-                }
                 Ok(Found { by, member }) => {
                     // A member that is behind may still have the id of a former self.
                     id = id.max(member);
@@ -166,8 +163,12 @@ async fn ask_for_id(
                 Err(reason) => reasons.push(format!("{peer}: {reason}")),
             }
         }
-        if let Some(id) = id {
-            return (id, members);
+        match decide::joiner_id(id, &members) {
+            JoinerId::Free(id) => return (id, members),
+            JoinerId::Taken { at } => {
+                reasons.push(format!("the member at {at} is still recorded at {}", own.address));
+            }
+            JoinerId::Unknown => {}
         }
         let now = supervisor.clock.now();
         if logged.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {

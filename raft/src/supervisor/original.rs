@@ -10,9 +10,7 @@ use super::decide::{
     Cause, Conflict, OnlyVoter, TwinVerdict, beside_original, outdated_only_voter, start_beside,
 };
 use super::twins::{SEARCH_INTERVAL, SEARCH_TIMEOUT, is_only_voter};
-use crate::core::NodeId;
 use crate::node::RaftHandle;
-use crate::transport::{PeerState, Reach};
 use crate::{address, clock, lineage, mutant};
 
 /// An original that is paused or restarting when its copy starts is found if it answers within this time. Later, a process there is more
@@ -20,7 +18,7 @@ use crate::{address, clock, lineage, mutant};
 const LATE_ANSWER_MAX: Duration = Duration::from_secs(60);
 
 impl Supervisor {
-    /// Comes before the first write of an only voter.
+    /// Comes before an only voter leads.
     pub(super) async fn ask_for_original<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> TwinVerdict {
         let Some(recorded) = recorded_address(raft) else { return TwinVerdict::Start };
         self.ask_at(&recorded, raft).await.unwrap_or_else(|| {
@@ -40,11 +38,7 @@ impl Supervisor {
         let deadline = self.clock.now() + LATE_ANSWER_MAX;
         // The member soon records its new address, so this is read only once.
         if let Some(recorded) = recorded_address(raft) {
-            let learners = raft.membership().borrow().configuration.learners.clone();
             while is_only_voter(raft) && self.clock.now() < deadline && !mutant!("late-original-unprobed") {
-                if is_followed_at_new_address(raft, &recorded, &learners) {
-                    break;
-                }
                 match self.ask_at(&recorded, raft).await {
                     // `until_displaced` decides that, because it knows whether the log is damaged.
                     Some(TwinVerdict::Halt(Conflict { cause: Cause::Outdated, .. })) => break,
@@ -96,18 +90,6 @@ impl Supervisor {
             _ => Some(start_beside(&found.twins, cluster)),
         }
     }
-}
-
-/// Whether one of the `learners` that the old directory knows too has learned this member's new address. A process at the `old_address`
-/// then finds this member through that learner, and halts. If this one halted too, only the outdated one might start again.
-fn is_followed_at_new_address<R: Send + 'static>(
-    raft: &RaftHandle<R>,
-    old_address: &str,
-    learners: &BTreeSet<NodeId>,
-) -> bool {
-    let has_recorded_move = recorded_address(raft).is_some_and(|now| !address::overlap(&now, old_address));
-    let follows = |peer: &PeerState| peer.reach == Reach::Reached && learners.contains(&peer.id);
-    has_recorded_move && raft.peer_states().iter().any(follows)
 }
 
 fn recorded_address<R: Send + 'static>(raft: &RaftHandle<R>) -> Option<String> {

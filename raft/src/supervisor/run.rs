@@ -40,7 +40,7 @@ pub async fn run<P: Program>(
     }
     program.prepared(&options);
     loop {
-        supervisor.voter_target.set_awaits_twin_search(true);
+        supervisor.voter_target.election_hold.set(true);
         let node = tokio::select! {
             biased;
             () = &mut stop => return Ok(stopped_early()),
@@ -49,7 +49,7 @@ pub async fn run<P: Program>(
         let raft = P::raft(&node).clone();
         let verdict = tokio::select! {
             biased;
-            verdict = Box::pin(supervisor.search_before_first_write(&raft)) => verdict,
+            verdict = Box::pin(supervisor.search_before_leading(&raft)) => verdict,
             () = &mut stop => return Ok(program.shut_down(node, StopCause::Requested).await),
         };
         if !matches!(verdict, TwinVerdict::Start) {

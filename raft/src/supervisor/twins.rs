@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::decide::{
-    Conflict, Findings, Step, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside,
+    Conflict, Findings, Step, Twin, TwinVerdict, lead_beside, outdated_only_voter, start_beside,
     twin_in_the_cluster,
 };
 use super::error::HealingError;
@@ -75,21 +75,18 @@ impl Supervisor {
         }
     }
 
-    /// The only voter needs nobody to acknowledge writes. So it searches again once it listens, and takes no writes before that.
-    pub(super) async fn search_before_first_write<R: Send + 'static>(
-        &self,
-        raft: &RaftHandle<R>,
-    ) -> TwinVerdict {
+    /// The only voter needs nobody to acknowledge writes. So it searches again once it listens, and does not lead before that.
+    pub(super) async fn search_before_leading<R: Send + 'static>(&self, raft: &RaftHandle<R>) -> TwinVerdict {
         let mut verdict = TwinVerdict::Start;
         if leads_alone(raft).await {
             verdict = self.ask_for_original(raft).await;
             if matches!(verdict, TwinVerdict::Start)
                 && let Some((found, cluster)) = self.search_while_running(raft, RESTART_TIMEOUT).await
             {
-                verdict = first_write_beside(&found, &raft.membership().borrow().configuration, cluster);
+                verdict = lead_beside(&found, &raft.membership().borrow().configuration, cluster);
             }
         }
-        self.voter_target.set_awaits_twin_search(!matches!(verdict, TwinVerdict::Start));
+        self.voter_target.election_hold.set(!matches!(verdict, TwinVerdict::Start));
         verdict
     }
 

@@ -100,9 +100,6 @@ impl Service {
     ) -> Result<&Attached, ServerReason> {
         let node = self.readable()?;
         if consistency == Consistency::Linearizable {
-            if !raft::mutant!("copy-reads") {
-                self.wait_while(Self::why_requests_wait, timeout).await?;
-            }
             let _permit = self.permit_for_read(timeout).await?;
             node.catch_up().await.map_err(ServerReason::Raft)?;
         } else {

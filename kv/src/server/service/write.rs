@@ -106,7 +106,7 @@ impl Service {
         let must_ask = self.concerns_source(body);
         let must_measure = self.may_not_fit(body);
         // The check before a membership change needs its empty command.
-        let must_wait = self.why_writes_wait().is_some() && *body != NO_OP;
+        let must_wait = self.holds_writes() && *body != NO_OP;
         if !must_verify
             && !must_wait
             && !must_measure
@@ -118,7 +118,7 @@ impl Service {
         let (service, body, compressed) = (Arc::clone(self), body.clone(), compressed.clone());
         Ok(Running::new(async move {
             if must_wait {
-                service.wait_while(Self::why_writes_wait, timeout).await?;
+                service.until_writes_may_begin(timeout).await?;
             }
             if must_ask {
                 service.local.in_time(timeout, service.admit_beside_source(&body)).await??;
@@ -141,34 +141,13 @@ impl Service {
         target.holds_writes(&node.membership.borrow().configuration)
     }
 
-    /// A member that may be an outdated copy of the only voter neither takes writes nor answers linearizable reads.
-    pub(super) fn why_requests_wait(&self) -> Option<&'static str> {
-        let may_be_copy = self.voter_target.get()?.awaits_twin_search();
-        may_be_copy.then_some("this member has just started, and checks that no copy of it runs")
-    }
-
-    fn why_writes_wait(&self) -> Option<&'static str> {
-        // Before its node runs, a member refuses writes anyway.
-        self.local.node()?;
-        if let Some(why) = self.why_requests_wait() {
-            return Some(why);
-        }
-        self.holds_writes().then_some(
-            "after a restore or with --restore, the only voter takes no writes; start the other members, or take them off the list",
-        )
-    }
-
-    /// Waits while `why` has a reason. Gives up after half of the client's `timeout`, so that the client learns the reason, and that nothing
-    /// was done.
-    pub(super) async fn wait_while(
-        &self,
-        why: fn(&Self) -> Option<&'static str>,
-        timeout: Duration,
-    ) -> Result<(), ServerReason> {
+    /// Gives up after half of the client's `timeout`, so that the client learns the reason, and that nothing was done.
+    async fn until_writes_may_begin(&self, timeout: Duration) -> Result<(), ServerReason> {
         let clock = &*self.local.clock;
         let deadline = clock.now() + timeout / 2;
-        while let Some(what) = why(self) {
+        while self.holds_writes() {
             if clock.now() >= deadline {
+                let what = "after a restore or with --restore, the only voter takes no writes; start the other members, or take them off the list";
                 return Err(ServerReason::Overloaded { what: what.to_owned() });
             }
             clock::sleep(clock, VOTER_PAUSE).await;

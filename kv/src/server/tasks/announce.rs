@@ -59,10 +59,6 @@ impl Announcer<'_> {
     async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
         let (api, id) = (self.api, self.id);
         let membership = api.cluster().membership().await?;
-        // This member may be a copy. The search for its original needs the address that this would replace.
-        if api.service.voter_target.get().is_some_and(|target| target.awaits_twin_search()) {
-            return Ok(None);
-        }
         // If the disk is unknown, the leader adds it first.
         let Some(known) = membership.configuration.nodes.get(&id).filter(|known| known.incarnation != 0)
         else {

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{StartError, run_on, start};
+use super::{StartError, run_on, start_with_hold};
 use crate::clock::sleep;
 use crate::datadir::is_disk_full;
 use crate::formation::{ProbeResponder, Prober};
 use crate::identity;
+use crate::node::election_hold::ElectionHold;
 use crate::node::handle::RaftHandle;
 use crate::node::options::{Environment, NodeOptions};
 use crate::state_machine::{StateMachine, StateMachineError};
@@ -20,13 +21,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Less space than was asked for may be enough. So the start is repeated anyway, after a number of pauses that doubles up to this.
 const PAUSES_MAX: u32 = 16;
 
-/// Like [`start`], but if the disk is full, it waits until there is more space, and tries again.
+/// Like [`start`](super::start), but if the disk is full, it waits until there is more space, and tries again.
 ///
 /// # Errors
 /// See [`StartError`].
 pub async fn start_when_space_allows<S, F>(
     options: NodeOptions,
     environment: Environment,
+    hold: &ElectionHold,
     open: F,
 ) -> Result<RaftHandle<S::Response>, StartError>
 where
@@ -36,7 +38,8 @@ where
     let mut pauses = 1;
     let mut has_listened = false;
     loop {
-        let started = Box::pin(start(options.clone(), environment.clone(), open.clone())).await;
+        let started =
+            Box::pin(start_with_hold(options.clone(), environment.clone(), hold.clone(), open.clone())).await;
         // On a busy machine, the responder of the last attempt may not have closed its port yet.
         if std::mem::take(&mut has_listened) && matches!(started, Err(StartError::Listen { .. })) {
             sleep(&*environment.clock, PAUSE).await;

@@ -40,6 +40,7 @@ use crate::wal::WalStats;
 
 use super::conflicts::{Conflicts, Inherited};
 use super::divergence::Divergence;
+use super::election_hold::ElectionHold;
 use super::event_loop::{EventLoop, Inputs, Watched};
 use super::handle::{HandleContext, Leadership, RaftHandle, StopReason};
 use super::options::{Environment, NodeOptions};
@@ -64,6 +65,7 @@ struct Begun {
     identity: Identity,
     formed: Configuration,
     wal_worker: Arc<dyn Worker>,
+    election_hold: ElectionHold,
 }
 
 /// Starts a node of the cluster in `options.members`. `open` opens the state machine; it runs on a worker.
@@ -75,7 +77,20 @@ struct Begun {
 /// See [`StartError`].
 pub async fn start<S, F>(
     options: NodeOptions,
+    environment: Environment,
+    open: F,
+) -> Result<RaftHandle<S::Response>, StartError>
+where
+    S: StateMachine,
+    F: FnOnce() -> Result<S, StateMachineError> + Send + 'static,
+{
+    start_with_hold(options, environment, ElectionHold::default(), open).await
+}
+
+async fn start_with_hold<S, F>(
+    options: NodeOptions,
     mut environment: Environment,
+    election_hold: ElectionHold,
     open: F,
 ) -> Result<RaftHandle<S::Response>, StartError>
 where
@@ -121,7 +136,7 @@ where
         Ok(opened) => opened,
         Err(error) => return Err(give_up(lock, &environment, error).await),
     };
-    let begun = Begun { options, environment, lock, identity, formed, wal_worker };
+    let begun = Begun { options, environment, lock, identity, formed, wal_worker, election_hold };
     let wire = Transport::start_speaking(
         opened.machine.peer_protocols(),
         opened.history.clone(),
@@ -229,7 +244,7 @@ fn run<S: StateMachine>(
     (transport, peers): Wire,
     raft: Raft,
 ) -> RaftHandle<S::Response> {
-    let Begun { options, environment, lock, identity, wal_worker, formed } = begun;
+    let Begun { options, environment, lock, identity, wal_worker, formed, election_hold } = begun;
     let Opened { machine, wal, recovered, snapshots, logged, history } = opened;
     let journal = options.journal(&identity, &environment.clock);
     let (completed, completions) = mpsc::unbounded_channel();
@@ -280,6 +295,7 @@ fn run<S: StateMachine>(
         intact_states: Arc::clone(&context.intact_states),
         disk_health: context.disk_health.clone(),
         is_stranded: context.is_stranded.clone(),
+        election_hold,
     };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());
     let handle = RaftHandle {

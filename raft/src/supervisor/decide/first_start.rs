@@ -11,7 +11,10 @@
 //! | names only it in the restore, with self-healing | [`BootstrapIntent::RestoredAlone`], then [`Bootstrap::AloneIfUnopposed`] | the same |
 //! | does that without self-healing | [`LoneOrder::OnlyFounder`] | it ends |
 
+use std::collections::BTreeMap;
+
 use super::view::{Bootstrap, List, ProbedPeer};
+use crate::core::{Member, NodeId};
 use crate::identity::Identity;
 use crate::mutant;
 
@@ -247,6 +250,27 @@ pub fn may_start_without_list(identity: Option<&Identity>, is_told_to_recover: b
     !was_only_founder && !is_told_to_recover
 }
 
+/// What the listed members say about the id of a node that joins by its address.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum JoinerId<'a> {
+    Free(NodeId),
+    /// It is that of a member that runs at this other address.
+    Taken {
+        at: &'a str,
+    },
+    Unknown,
+}
+
+/// `recorded` is the id that the cluster has for the joiner's address. It may still belong to a member that has just moved away from there,
+/// and is among those `answering`.
+pub(crate) fn joiner_id(recorded: Option<NodeId>, answering: &BTreeMap<NodeId, Member>) -> JoinerId<'_> {
+    let Some(id) = recorded else { return JoinerId::Unknown };
+    match answering.get(&id) {
+        Some(moved) => JoinerId::Taken { at: &moved.address },
+        None => JoinerId::Free(id),
+    }
+}
+
 /// Without self-healing, an ordinary restart looks for no other cluster. But a member that has never run, was recovered, or has halted, could
 /// be one side of a split brain.
 pub(crate) fn probes_before_manual_start(identity: &Identity, has_halted: bool) -> bool {
@@ -390,5 +414,12 @@ mod tests {
                 manual_start(disk, false, true, true) == ManualStart::BootstrapUnlessClusterAnswers;
             assert_eq!(is_probed, disk.stage == Stage::Blank);
         }
+    }
+
+    #[test]
+    fn a_joiner_does_not_take_the_id_of_a_member_that_has_moved_away_from_its_address() {
+        let answering = BTreeMap::from([(NodeId(1), Member::at("new:1")), (NodeId(2), Member::at("b:1"))]);
+        assert_eq!(joiner_id(Some(NodeId(1)), &answering), JoinerId::Taken { at: "new:1" });
+        assert_eq!(joiner_id(Some(NodeId(3)), &answering), JoinerId::Free(NodeId(3)));
     }
 }

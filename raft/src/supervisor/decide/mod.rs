@@ -14,7 +14,7 @@
 //! | an empty disk, and no self-healing | `first_start` | It joins if it is told to, once the operator has added it. Otherwise it bootstraps with all listed members, and ends if a cluster answers. With a list file, it first listens for calls. |
 //! | a restored backup | `bootstrap`, `first_start`, `named_restore` | It joins only a cluster that has begun with the same backup. Otherwise it bootstraps, unless an unlisted cluster calls, or it has restored by itself and a cluster has appeared. |
 //! | data, also from before a recovery | `with_data` | It quarantines its files only if a cluster has all of its writes. It waits while those who removed it have committed less. In any other dispute it halts, and stays halted. Without self-healing, it ends where it would quarantine or wait. |
-//! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. The only voter searches again before its first write, and halts beside a member that it has never heard of. Its node does that too if such a member calls (`node/holds.rs`). |
+//! | a copy of a running member's data | `twins` | It does not start. If the other copy has a leader, it halts for good. The only voter searches again before it leads, and halts beside a member that it has never heard of. Its node does that too if such a member calls (`node/holds.rs`). |
 //! | an only voter's data, at a new address | `original` | It starts as a member that has moved, unless the same member answers at the recorded address. |
 //! | data, beside another cluster | `split_brain` | The smaller cluster halts. |
 //! | the only vote | `write_pause` | After a restore that nobody has forced, it takes no writes until a second member votes. |
@@ -72,9 +72,9 @@ pub use first_start::{
     BackupOrigin, BootstrapIntent, DeadEnd, has_begun_alone, is_restore_outdated, may_start_without_list,
 };
 pub(crate) use first_start::{
-    DiskState, LoneList, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start, bootstrap_policy,
-    is_told_to_be_alone, lone_order, lone_start, manual_start, probes_before_manual_start, without_restorer,
-    would_hide_quarantine,
+    DiskState, JoinerId, LoneList, LoneOrder, LoneStart, ManualStart, Stage, after_lone_start,
+    bootstrap_policy, is_told_to_be_alone, joiner_id, lone_order, lone_start, manual_start,
+    probes_before_manual_start, without_restorer, would_hide_quarantine,
 };
 pub use members::{Naming, Situation};
 pub use named_restore::{Founders, LeftOut, NamedRestore};
@@ -90,7 +90,7 @@ pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
 pub(crate) use twins::{
-    Findings, Twin, TwinVerdict, first_write_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
+    Findings, Twin, TwinVerdict, lead_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
 };
 pub use view::{
     Bootstrap, List, LocalState, MemberState, Parent, Phase, ProbedPeer, RecoveryClaim, StartOptions, View,

@@ -47,34 +47,20 @@ pub(crate) enum TwinVerdict {
 /// A twin without a leader proves nothing: it may be the outdated one. But the two could vote twice in a term, so the start is refused.
 pub(crate) fn start_beside(twins: &[Twin], cluster: u128) -> TwinVerdict {
     match (twin_in_the_cluster(twins, cluster), twins.first()) {
-        (Some(conflict), _) => TwinVerdict::Halt(conflict),
-        (None, Some(twin)) => TwinVerdict::Refuse { address: twin.address.clone() },
-        (None, None) => TwinVerdict::Start,
+        (Some(conflict), _) if !mutant!("copy-retries") => TwinVerdict::Halt(conflict),
+        (_, Some(twin)) => TwinVerdict::Refuse { address: twin.address.clone() },
+        (_, None) => TwinVerdict::Start,
     }
 }
 
 /// Twins that start together pass the first search, because none listens yet. If they are the only voter, as after a recovery, each
-/// would lead. Of any two, the later one finds the other in its second search. It only ends, because the other may be ending too.
-///
-/// If a learner answers too, this is no such start: the member has moved, and its old machine has booted. That must halt for good.
-pub(crate) fn first_write_beside(
-    found: &Findings,
-    configuration: &Configuration,
-    cluster: u128,
-) -> TwinVerdict {
+/// would lead. Of any two, the later one finds the other in its second search. Neither has a leader while it searches, so at most
+/// one of them halts.
+pub(crate) fn lead_beside(found: &Findings, configuration: &Configuration, cluster: u128) -> TwinVerdict {
     if let Some(conflict) = outdated_only_voter(found, configuration, cluster) {
         return TwinVerdict::Halt(conflict);
     }
-    let has_learner = !found.other_members.is_empty() && !mutant!("old-machine-retries");
-    if has_learner && let Some(conflict) = twin_in_the_cluster(&found.twins, cluster) {
-        return TwinVerdict::Halt(conflict);
-    }
-    match found.twins.first() {
-        Some(twin) if !mutant!("copies-start-together") => {
-            TwinVerdict::Refuse { address: twin.address.clone() }
-        }
-        _ => TwinVerdict::Start,
-    }
+    if mutant!("copies-start-together") { TwinVerdict::Start } else { start_beside(&found.twins, cluster) }
 }
 
 /// The disk of a cluster's first member is put back to the time before the others joined. It would lead alone, beside their majority.
