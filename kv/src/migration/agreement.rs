@@ -158,6 +158,7 @@ pub(super) async fn run(
             Some(State::empty(ValueFile::create(disk.clone(), scratch.clone()).map_err(failed)?, limits));
         Ok(OldMachine { disk, scratch, limits, progress, applied: Applied::default(), state, done })
     };
+    // This node has no clients. It must lead at once, because the start waits for its result.
     let raft = start_again(&options, environment, &raft::internal::ElectionHold::default(), open).await?;
     let answer = async {
         while let Some(call) = requests.recv().await {

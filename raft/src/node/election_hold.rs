@@ -1,6 +1,7 @@
 //! Keeps the only voter from electing itself while the supervisor checks that it is no outdated copy.
 //!
-//! Without a leader, it takes no writes, confirms no reads and renews no leases. Its log does not fork from that of its original either.
+//! Without a leader, it takes no writes, answers no linearizable reads and renews no leases. Only its election timer stops. It still takes
+//! over from a leader that has just removed itself, because that leader vouches for its log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -87,8 +87,13 @@ impl Supervisor {
         if !self.heals() && mutant!("guard-blind") {
             return pending().await;
         }
-        // A single voter serves at once. Of two that start together, the later one finds the other now.
-        if raft.membership().borrow().configuration.voters.len() != 1 {
+        if raft.membership().borrow().configuration.voters.len() == 1 {
+            // A single voter serves as soon as it leads. Of two that start together, the later one to lead finds the other then.
+            let mut leadership = raft.leadership();
+            let _ =
+                clock::timeout(&*self.clock, CHECK_INTERVAL, leadership.wait_for(|now| now.leader.is_some()))
+                    .await;
+        } else {
             clock::sleep(&*self.clock, CHECK_INTERVAL).await;
         }
         loop {

@@ -86,7 +86,9 @@ impl Supervisor {
                 verdict = lead_beside(&found, &raft.membership().borrow().configuration, cluster);
             }
         }
-        self.voter_target.election_hold.set(!matches!(verdict, TwinVerdict::Start));
+        if matches!(verdict, TwinVerdict::Start) {
+            self.voter_target.election_hold.set(false);
+        }
         verdict
     }
 

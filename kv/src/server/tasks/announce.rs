@@ -58,6 +58,7 @@ impl Announcer<'_> {
     /// Returns the cluster version, if there is nothing left to do in it.
     async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
         let (api, id) = (self.api, self.id);
+        // This needs a leader. So an only voter keeps its recorded address until it has asked there for its original.
         let membership = api.cluster().membership().await?;
         // If the disk is unknown, the leader adds it first.
         let Some(known) = membership.configuration.nodes.get(&id).filter(|known| known.incarnation != 0)
