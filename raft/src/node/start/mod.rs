@@ -46,7 +46,9 @@ use super::handle::{HandleContext, Leadership, RaftHandle, StopReason};
 use super::options::{Environment, NodeOptions};
 use super::peers::Peers;
 use super::pending::changes;
-use super::storage::{LogExtent, LogReads, LogWriter, MachineWorker, Snapshots, SpaceWatch, Storage};
+use super::storage::{
+    Completion, LogExtent, LogReads, LogWriter, MachineWorker, Snapshots, SpaceWatch, Storage,
+};
 use super::why;
 
 pub use error::StartError;
@@ -248,13 +250,7 @@ fn run<S: StateMachine>(
     let Opened { machine, wal, recovered, snapshots, logged, history } = opened;
     let journal = options.journal(&identity, &environment.clock);
     let (completed, completions) = mpsc::unbounded_channel();
-    let space = SpaceWatch::new(
-        environment.blocking.worker("space"),
-        Arc::clone(&environment.disk),
-        options.data_dir.clone(),
-        options.space,
-        completed.clone(),
-    );
+    let space = space_watch(&options, &environment, completed.clone());
     let context = HandleContext {
         spare_space: space.shared(),
         cluster: identity.cluster.as_ref().map(|record| record.cluster),
@@ -375,6 +371,15 @@ async fn unlocked_identity(options: &NodeOptions, environment: &Environment) -> 
         }
         sleep(&*environment.clock, LOCK_PAUSE).await;
     }
+}
+
+fn space_watch(
+    options: &NodeOptions,
+    environment: &Environment,
+    completed: mpsc::UnboundedSender<Completion>,
+) -> SpaceWatch {
+    let worker = environment.blocking.worker("space");
+    SpaceWatch::new(worker, Arc::clone(&environment.disk), options.data_dir.clone(), options.space, completed)
 }
 
 fn snapshot_files<S: StateMachine>(
