@@ -266,6 +266,13 @@ fn a_node_with_a_wiped_disk_is_refused_and_can_be_replaced() {
     let message = cluster.log(wiped)[before..].to_owned();
     let last = message.lines().last().unwrap_or_default();
     assert!(last.starts_with("raftkv: ") && last.contains("new"), "{message}");
+    // Two members cannot share an address.
+    let listed = expect_success(&cluster, &["member", "list"]);
+    let row = listed.lines().find(|line| line.starts_with(&wiped.to_string())).unwrap();
+    let addresses: Vec<&str> = row.split_whitespace().filter(|word| word.contains(':')).collect();
+    let at_same_address = format!("4={},{}", addresses[0], addresses[1]);
+    let dry_run = ["member", "replace", &wiped.to_string(), &at_same_address, "--dry-run"];
+    expect_refusal(&cluster, &dry_run, &format!("run `raftkv member remove {wiped}`"));
     // Follow the message: start a node with another id.
     cluster.start_spare(4, &fourth);
     expect_success(&cluster, &["member", "replace", &wiped.to_string(), &fourth]);

@@ -19,6 +19,7 @@ use std::process::ExitCode;
 
 use kv::client::NewMember;
 use kv::wire::{Contact, MemberRole};
+use raft::address::overlap;
 use raft::clock::{Clock, RealClock};
 use raft::core::{Change, Lease, Member, NodeId, Reason};
 use serde_json::json;
@@ -27,7 +28,7 @@ use crate::cli::{
     AddArgs, GlobalArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
     MemberCommand, MemberIdArgs, PromoteArgs, ReplaceArgs, UpdateArgs,
 };
-use crate::commands::{client, process_seed, yes_if};
+use crate::commands::{client, health, process_seed, yes_if};
 use crate::config::{Addresses, MemberFlag};
 use crate::failure::Failure;
 use crate::output::json::json_id;
@@ -128,7 +129,10 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
             }
             let not_yet = "votes, but does not answer reads yet; `raftkv status` says why";
             match changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
-                Reads::Answered => "is a voter",
+                Reads::Answered => {
+                    warn_unless_reached(&args.member, global).await;
+                    "is a voter"
+                }
                 Reads::Unknown => "votes, but does not report whether it answers reads",
                 Reads::NotYet if wait.is_zero() => not_yet,
                 Reads::NotYet => return Err(Failure::Negative(format!("member {} {not_yet}", id.0))),
@@ -137,6 +141,17 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     };
     changing.print_done(&format!("member {} {state}", id.0)).await?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The members relay its report, so a mistyped client address would go unnoticed. It may also be right, and only out of reach from here.
+async fn warn_unless_reached(new: &MemberFlag, global: &GlobalArgs) {
+    let address = &new.addresses.client;
+    if health::reports(std::slice::from_ref(address), global).await.is_some_and(|it| it.is_empty()) {
+        eprintln!(
+            "raftkv: member {} does not answer at {address}; if that is wrong, correct it with `raftkv member update`",
+            new.id
+        );
+    }
 }
 
 async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
@@ -226,6 +241,12 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         }
         (None, _) => return Err(refused(Reason::NotMember(old))),
         _ => {}
+    }
+    if view.member(old).is_some_and(|member| overlap(&member.address, &args.new.addresses.peer)) {
+        return Err(Failure::NotDone(format!(
+            "member {0} has that address, and two members cannot share one: run `raftkv member remove {0}`, and then `raftkv member add`",
+            old.0
+        )));
     }
     if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), Some(new))? {
         changing.print_plan()?;
