@@ -296,6 +296,15 @@ fn members_move_one_at_a_time_and_all_at_once_under_writes() {
         members.wait_until_listed();
     });
 
+    // It takes seconds to find that an address is silent. Until then the member is not ready, because `member add` would print that address.
+    members.stop(0);
+    let silent = std::net::TcpListener::bind(raft::address::host_port(&members.peer_urls(0)[1])).unwrap();
+    members.renumber(0);
+    members.start(0, &members.initial_cluster(), &[]);
+    wait("m0 is ready", || http(&members.client(0), "GET /readyz", "", "").status == 200);
+    assert_eq!(members.listed(0)[0]["peerURLs"], json!(members.peer_urls(0)));
+    drop(silent);
+
     // The record of the cluster, which a new member gets first, has the addresses of the first start.
     members.add();
     members.renumber(3);

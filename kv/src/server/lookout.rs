@@ -119,7 +119,7 @@ fn of_address(
         (Some(other), _) if other != cluster => (
             ConcernKind::SecondCluster,
             format!(
-                "finds a second cluster, {}, at {address}; clients that reach it see other data. Keep the files of both; `raftkv status` says how to choose",
+                "finds a second cluster, {}, at {address}; clients that reach it see other data. If it serves the same clients, keep the files of both, and compare them with `raftkv conflict`",
                 ClusterId(other)
             ),
         ),

@@ -118,6 +118,8 @@ pub(crate) struct Service {
     pub(crate) concerns: std::sync::Mutex<Vec<Concern>>,
     /// Whether the node runs with [`Healing`](crate::server::Healing).
     pub(crate) heals: std::sync::atomic::AtomicBool,
+    /// Whether the member has started at another address than the recorded one, and has not yet tried to record that.
+    pub(crate) has_unrecorded_move: std::sync::atomic::AtomicBool,
     /// Set with self-healing, before the node takes requests.
     pub(crate) voter_target: OnceLock<Arc<raft::internal::VoterTarget>>,
     /// See [`Api::client`].
@@ -206,6 +208,7 @@ impl Service {
                 zone: OnceLock::new(),
                 concerns: std::sync::Mutex::default(),
                 heals: false.into(),
+                has_unrecorded_move: false.into(),
                 voter_target: OnceLock::new(),
                 client: OnceLock::new(),
                 agent: OnceLock::new(),

@@ -87,10 +87,11 @@ impl Monitor<'_> {
             .is_some_and(|node| node.membership.borrow().configuration.voters.contains(&local.options.id))
     }
 
-    /// Why another member must not be stopped yet, as far as this member's role and the number of voters say.
+    /// Why another member must not be stopped yet, as far as this member's role, its address and the number of voters say.
     #[must_use]
     pub fn role_obstacle(self) -> Option<&'static str> {
-        self.service.vote_obstacle().or_else(|| self.service.growth_obstacle())
+        let service = &self.service;
+        service.vote_obstacle().or_else(|| service.growth_obstacle()).or_else(|| service.move_obstacle())
     }
 
     /// The same, except for a learner that the operator must promote. As in etcd, whoever has added that one waits until it is healthy, and only then
@@ -211,6 +212,12 @@ impl Service {
 
     fn growth_obstacle(&self) -> Option<&'static str> {
         self.voter_target.get()?.obstacle(&self.local.node()?.membership.borrow().configuration)
+    }
+
+    /// Whoever adds a member next would give it the old address of this one.
+    fn move_obstacle(&self) -> Option<&'static str> {
+        let has_moved = self.has_unrecorded_move.load(Ordering::Relaxed);
+        has_moved.then_some("this member has moved, and has yet to record its new address")
     }
 
     pub(super) async fn leader_status(&self) -> Result<NodeReport, ClientError> {

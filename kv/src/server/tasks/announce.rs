@@ -6,6 +6,7 @@
 //!
 //! This happens once after each start, and once more when the cluster version allows URLs.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::address;
@@ -25,12 +26,17 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
     let listed = api.service.local.listed.get().and_then(|listed| listed.get(&id));
     let peer = listed.map(|member| member.address.clone()).unwrap_or_default();
+    api.service.has_unrecorded_move.store(has_moved(&api, id, &peer), Ordering::Relaxed);
     let mut announcer = Announcer { api: &api, id, own, peer, first_listed: None, has_warned: false };
     let announced = async {
         let (mut pause, mut announced) = (PAUSE_MIN, None);
         while announced < Some(ClusterVersion::V3) {
             if announced < api.cluster().cluster_version() {
                 announced = announcer.attempt().await.unwrap_or_default();
+                // One attempt is enough for readiness. Behind NAT, a member may never reach its own address.
+                if announcer.first_listed.is_some() {
+                    api.service.has_unrecorded_move.store(false, Ordering::Relaxed);
+                }
             }
             api.sleep(pause).await;
             pause = (2 * pause).min(PAUSE_MAX);
@@ -41,6 +47,14 @@ pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
         () = api.stopping() => {}
         () = announced => {}
     }
+}
+
+/// Whether the configuration has none of the addresses in `peer` for this member.
+fn has_moved(api: &Api, id: NodeId, peer: &str) -> bool {
+    let Some(node) = api.service.local.node() else { return false };
+    let membership = node.membership.borrow();
+    let Some(known) = membership.configuration.nodes.get(&id) else { return false };
+    !peer.is_empty() && !address::overlap(&known.address, peer)
 }
 
 struct Announcer<'a> {
