@@ -205,7 +205,8 @@ impl Node {
     }
 
     /// Completes when this member votes, no change of the voters is under way, and it has applied all that its cluster had committed a moment ago.
-    /// With self-healing, it also waits until three members vote, or all listed ones if those are fewer.
+    /// With self-healing, it also waits until three members vote, or all listed ones if those are fewer. A member that has moved first
+    /// tries to record its new address.
     pub async fn ready(&self) {
         self.caught_up(|api| api.monitor().role_obstacle().is_none()).await;
     }
@@ -213,7 +214,11 @@ impl Node {
     /// Like [`ready`](Self::ready), but a learner that waits for an operator's promotion need not vote, and the other listed members
     /// need not have joined. The operator may be waiting for this start before the promotion, or before starting them.
     pub async fn started(&self) {
-        self.caught_up(|api| api.service.vote_obstacle().is_none() || api.awaits_promotion()).await;
+        let has_role = |api: &Api| {
+            let votes_or_waits = api.service.vote_obstacle().is_none() || api.awaits_promotion();
+            votes_or_waits && api.service.move_obstacle().is_none()
+        };
+        self.caught_up(has_role).await;
     }
 
     async fn caught_up(&self, has_role: fn(&Api) -> bool) {

@@ -88,7 +88,7 @@ impl Supervisor {
             return pending().await;
         }
         if raft.membership().borrow().configuration.voters.len() == 1 {
-            // A single voter serves as soon as it leads. Of two that start together, the later one to lead finds the other then.
+            // Probe as soon as this voter leads, and so serves. If two start together, the second leader finds the first.
             let mut leadership = raft.leadership();
             let _ =
                 clock::timeout(&*self.clock, CHECK_INTERVAL, leadership.wait_for(|now| now.leader.is_some()))

@@ -143,7 +143,8 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The members relay its report, so a mistyped client address would go unnoticed. It may also be right, and only out of reach from here.
+/// Its health was checked over the connections between members, so its client address is still untested. That may be mistyped, or only out of
+/// reach from here.
 async fn warn_unless_reached(new: &MemberFlag, global: &GlobalArgs) {
     let address = &new.addresses.client;
     if health::reports(std::slice::from_ref(address), global).await.is_some_and(|it| it.is_empty()) {
@@ -242,7 +243,8 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         (None, _) => return Err(refused(Reason::NotMember(old))),
         _ => {}
     }
-    if view.member(old).is_some_and(|member| overlap(&member.address, &args.new.addresses.peer)) {
+    let Addresses { peer, client } = &args.new.addresses;
+    if view.member(old).is_some_and(|it| overlap(&it.address, peer) || overlap(&client_address(it), client)) {
         return Err(Failure::NotDone(format!(
             "member {0} has that address, and two members cannot share one: run `raftkv member remove {0}`, and then `raftkv member add`",
             old.0

@@ -214,8 +214,8 @@ impl Service {
         self.voter_target.get()?.obstacle(&self.local.node()?.membership.borrow().configuration)
     }
 
-    /// Whoever adds a member next would give it the old address of this one.
-    fn move_obstacle(&self) -> Option<&'static str> {
+    /// Until the move is recorded, a new member would get this member's old address.
+    pub(crate) fn move_obstacle(&self) -> Option<&'static str> {
         let has_moved = self.has_unrecorded_move.load(Ordering::Relaxed);
         has_moved.then_some("this member has moved, and has yet to record its new address")
     }

@@ -22,21 +22,23 @@ use crate::wire::Contact;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
+/// Members that have moved together refuse each other's changes for a while. A refusal that lasts must not keep a member unready.
+const UNREADY_ATTEMPTS_MAX: u32 = 7;
+
 /// Tries until the configuration has `own` and the right addresses for this member, or the server stops.
 pub(crate) async fn run(api: Api, id: NodeId, own: Contact) {
     let listed = api.service.local.listed.get().and_then(|listed| listed.get(&id));
     let peer = listed.map(|member| member.address.clone()).unwrap_or_default();
     api.service.has_unrecorded_move.store(has_moved(&api, id, &peer), Ordering::Relaxed);
-    let mut announcer = Announcer { api: &api, id, own, peer, first_listed: None, has_warned: false };
+    let mut announcer =
+        Announcer { api: &api, id, own, peer, first_listed: None, has_warned: false, attempts: 0 };
     let announced = async {
         let (mut pause, mut announced) = (PAUSE_MIN, None);
         while announced < Some(ClusterVersion::V3) {
             if announced < api.cluster().cluster_version() {
-                announced = announcer.attempt().await.unwrap_or_default();
-                // One attempt is enough for readiness. Behind NAT, a member may never reach its own address.
-                if announcer.first_listed.is_some() {
-                    api.service.has_unrecorded_move.store(false, Ordering::Relaxed);
-                }
+                let outcome = announcer.attempt().await;
+                announcer.update_readiness(outcome.is_ok());
+                announced = outcome.unwrap_or_default();
             }
             api.sleep(pause).await;
             pause = (2 * pause).min(PAUSE_MAX);
@@ -66,9 +68,24 @@ struct Announcer<'a> {
     /// Those in the configuration at the first attempt. If they change later, the operator prepares a move.
     first_listed: Option<String>,
     has_warned: bool,
+    /// Since the leader has first answered, and known this member's disk.
+    attempts: u32,
 }
 
 impl Announcer<'_> {
+    /// A member that has moved is ready after the first attempt without an error. That need not have recorded the address: behind NAT,
+    /// a member may never reach itself.
+    fn update_readiness(&mut self, is_ok: bool) {
+        let has_leader_answered = self.first_listed.is_some();
+        if !has_leader_answered {
+            return;
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        if is_ok || self.attempts >= UNREADY_ATTEMPTS_MAX {
+            self.api.service.has_unrecorded_move.store(false, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the cluster version, if there is nothing left to do in it.
     async fn attempt(&mut self) -> Result<Option<ClusterVersion>, ClientError> {
         let (api, id) = (self.api, self.id);
