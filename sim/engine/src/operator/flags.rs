@@ -122,7 +122,7 @@ impl<S: Service> Operator<'_, S> {
                 self.pods.configure(pod, |it| it.founding.0 = Bootstrap::WithAll);
                 return Ok(id);
             }
-            let member = Member::at(&format!("p{pod}:peer"));
+            let member = Member::at(format!("p{pod}:peer"));
             let change = Change::AddLearner { id: next_id(&configuration), member, joining: false };
             self.pods.note(&format!("the operator asks the leader for {change:?}"));
             let _ =
