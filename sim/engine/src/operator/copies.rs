@@ -1,5 +1,7 @@
 //! An operator starts a pod with a copy of another member's volume.
 
+use std::cell::Cell;
+
 use super::ledger::NOTHING_DISCARDED;
 use super::mistakes::CONFLICT;
 use super::{Operator, PATIENCE_NS, Service, pods};
@@ -288,8 +290,7 @@ impl<S: Service> Operator<'_, S> {
             self.expect_no_read_before_start(copy).await?;
             self.wait_for_leader(&[copy]).await?;
             self.cut_off(copy, false);
-            self.wait(ONE_PROCESS, || self.pods.halt_marker(copy).is_some()).await?;
-            self.expect_undisturbed(&[original])?;
+            self.expect_late_copy_halts(original, copy).await?;
         }
 
         self.wipe(&[copy]);
@@ -299,6 +300,35 @@ impl<S: Service> Operator<'_, S> {
         self.pods.set_clients(true);
         self.start_all();
         Ok(())
+    }
+
+    /// A copy that leads must halt once its original answers. But if it loses power first, it starts again with its new address recorded.
+    /// It is then in the same state as a member that has moved, and the original counts as its old machine.
+    async fn expect_late_copy_halts(&mut self, original: usize, copy: usize) -> Result<(), Failure> {
+        let has_stopped = Cell::new(false);
+        let has_restarted_as_moved = || {
+            has_stopped.set(has_stopped.get() || self.pods.raft(copy).is_none());
+            has_stopped.get() && self.knows_address(copy, copy)
+        };
+        let has_halted = || self.pods.halt_marker(copy).is_some();
+        self.wait(ONE_PROCESS, || has_halted() || has_restarted_as_moved()).await?;
+        if has_halted() {
+            return self.expect_undisturbed(&[original]);
+        }
+        self.pass(PATIENCE_NS).await?;
+        self.stop_all();
+        if self.pods.halt_marker(original).is_some() {
+            self.wipe(&[copy]);
+            self.recover(&[original])?;
+        }
+        Ok(())
+    }
+
+    /// Whether the committed configuration on `pod` has a member at the pod `place`.
+    fn knows_address(&self, pod: usize, place: usize) -> bool {
+        let address = format!("p{place}:peer");
+        let members = self.committed_members(pod);
+        members.is_some_and(|it| it.nodes.values().any(|member| member.address.contains(&address)))
     }
 
     /// The only voter moves to the pod `new`, and then its old machine boots. That must halt, and the moved member go on. In the end,
@@ -313,12 +343,7 @@ impl<S: Service> Operator<'_, S> {
 
         self.pods.swap_volume(new, Some(self.pods.copy_volume(old)));
         self.pods.start(new);
-        let address = format!("p{new}:peer");
-        let knows_address = |pod| {
-            let members = self.committed_members(pod);
-            members.is_some_and(|it| it.nodes.values().any(|member| member.address.contains(&address)))
-        };
-        self.wait("a moved member records its address", || knows_address(learner)).await?;
+        self.wait("a moved member records its address", || self.knows_address(learner, new)).await?;
         self.pass(PATIENCE_NS / 2).await?;
         self.pods.start(old);
         let has_halted = |pod| self.pods.halt_marker(pod).is_some();
