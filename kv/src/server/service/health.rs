@@ -38,12 +38,12 @@ pub fn own_health(api: &Api) -> Health {
     api.service.health()
 }
 
-/// Why the next member must not be replaced yet, if this one is self-healing, or gets its vote by itself.
+/// Why the next member must not be replaced yet, if this one is self-healing, gets its vote by itself, or has moved.
 #[must_use]
 pub fn healing_obstacle(api: &Api) -> Option<&'static str> {
     let heals = api.service.heals.load(std::sync::atomic::Ordering::Relaxed);
     let is_joining = api.service.role() == Some(MemberRole::Joining);
-    if heals || is_joining { api.monitor().role_obstacle() } else { None }
+    if heals || is_joining { api.monitor().role_obstacle() } else { api.service.move_obstacle() }
 }
 
 /// The health of each member that answers within a second or an election timeout, this one included. It needs no leader, and

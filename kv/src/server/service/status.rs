@@ -94,11 +94,11 @@ impl Monitor<'_> {
         service.vote_obstacle().or_else(|| service.growth_obstacle()).or_else(|| service.move_obstacle())
     }
 
-    /// The same, except for a learner that the operator must promote. As in etcd, whoever has added that one waits until it is healthy, and only then
-    /// promotes it.
+    /// The same, except that a learner which the operator must promote needs no vote. As in etcd, whoever has added that one waits until it is
+    /// healthy, and only then promotes it.
     #[must_use]
     pub fn health_obstacle(self) -> Option<&'static str> {
-        if self.service.awaits_promotion() { None } else { self.role_obstacle() }
+        if self.service.awaits_promotion() { self.service.move_obstacle() } else { self.role_obstacle() }
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.

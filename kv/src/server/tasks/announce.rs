@@ -141,7 +141,8 @@ impl Announcer<'_> {
         if !std::mem::replace(&mut self.has_warned, true) {
             let failures = failures.join("; ");
             tracing::warn!(
-                "the cluster keeps {listed} for this member, which does not reach itself at {own}: {failures}"
+                "the cluster keeps {listed} for this member, which does not reach itself at {own}: {failures}; \
+                 if the others do reach it there, record that with `raftkv member update` before you add a member"
             );
         }
         None

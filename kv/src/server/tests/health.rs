@@ -219,6 +219,21 @@ fn a_member_that_gets_its_vote_by_itself_is_not_healthy_without_it() {
 }
 
 #[test]
+fn a_member_with_an_unrecorded_move_is_not_healthy() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let voters = three(&net(), dir.path()).await;
+        let api = api(&voters[0]);
+        assert_eq!(healing_obstacle(&api), None);
+
+        api.service.has_unrecorded_move.store(true, std::sync::atomic::Ordering::Relaxed);
+        let why = healing_obstacle(&api);
+        assert!(why.is_some_and(|why| why.contains("has moved")), "{why:?}");
+        assert_eq!(api.monitor().health_obstacle(), why);
+    });
+}
+
+#[test]
 fn a_learner_that_the_majority_needs_first_measures_its_disk() {
     let peer =
         PeerReport { id: 3, matched: 9, next: 10, silent_ticks: 0, space: Space::Ample, answers: true };
