@@ -129,11 +129,8 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
             }
             let not_yet = "votes, but does not answer reads yet; `raftkv status` says why";
             match changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
-                Reads::Answered => {
-                    warn_unless_reached(&args.member, global).await;
-                    "is a voter"
-                }
-                Reads::Unknown => "votes, but does not report whether it answers reads",
+                Reads::Answered if reports_its_health(&args.member, global).await => "is a voter",
+                Reads::Answered | Reads::Unknown => "votes, but does not report whether it answers reads",
                 Reads::NotYet if wait.is_zero() => not_yet,
                 Reads::NotYet => return Err(Failure::Negative(format!("member {} {not_yet}", id.0))),
             }
@@ -143,16 +140,19 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Its health was checked over the connections between members, so its client address is still untested. That may be mistyped, or only out of
-/// reach from here.
-async fn warn_unless_reached(new: &MemberFlag, global: &GlobalArgs) {
+/// False for an older release, which the others take for healthy as soon as it has the log.
+///
+/// Warns if nobody answers at the client address. That may be mistyped, or only out of reach from here.
+async fn reports_its_health(new: &MemberFlag, global: &GlobalArgs) -> bool {
     let address = &new.addresses.client;
-    if health::reports(std::slice::from_ref(address), global).await.is_some_and(|it| it.is_empty()) {
+    let Some(reports) = health::reports(std::slice::from_ref(address), global).await else { return false };
+    if reports.is_empty() {
         eprintln!(
             "raftkv: member {} does not answer at {address}; if that is wrong, correct it with `raftkv member update`",
             new.id
         );
     }
+    true
 }
 
 async fn promote(args: PromoteArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
