@@ -26,13 +26,13 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 pub(super) fn reopen_if_due(blocks: &Blocks, spare_bytes: u64) -> Result<(), StoreError> {
     let share_bytes = blocks.bytes() / REPLAY_DIVISOR;
     let is_due = blocks.engine().replay_bytes() >= share_bytes.max(raft::drawn!(REPLAY_BYTES_MIN, 2_000));
-    let fits = spare_bytes >= share_bytes + SEGMENT_BYTES_MAX;
-    if !is_due || !fits || raft::mutant!("replay-unbounded") {
+    let space_bytes = share_bytes + SEGMENT_BYTES_MAX;
+    if !is_due || spare_bytes < space_bytes || raft::mutant!("replay-unbounded") {
         return Ok(());
     }
     let engine = blocks.engine();
     let before = engine.get(rows::SUMMARY)?;
-    engine.reopen()?;
+    engine.reopen(space_bytes)?;
     // sled leaves out damaged changes without an error, and the next checkpoint would hide that from the next start.
     if summary::is_kept(engine, before.as_deref())? || raft::mutant!("reopening-unchecked") {
         return Ok(());

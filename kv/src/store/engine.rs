@@ -174,10 +174,11 @@ impl Engine {
         }
     }
 
-    /// Tries to bring [`replay_bytes`](Self::replay_bytes) to 0. Reads wait meanwhile, and no write may run.
-    pub(crate) fn reopen(&self) -> Result<(), StoreError> {
+    /// Tries to bring [`replay_bytes`](Self::replay_bytes) to 0, if `space_bytes` are free on the disk. Reads wait meanwhile, and no write
+    /// may run.
+    pub(crate) fn reopen(&self, space_bytes: u64) -> Result<(), StoreError> {
         match &self.opened {
-            Some(Opened::Sled(store)) => self.watched(|_| store.reopen()),
+            Some(Opened::Sled(store)) => self.watched(|_| store.reopen(space_bytes)),
             _ => Ok(()),
         }
     }

@@ -290,6 +290,20 @@ fn allocate_after_end(_: &Path, _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Takes disk space until the file is dropped. The file has no name, so a crash frees the space too.
+#[cfg(target_os = "linux")]
+fn hold_space(dir: &Path, bytes: u64) -> io::Result<File> {
+    use rustix::fs::{FallocateFlags, Mode, OFlags};
+    let file = rustix::fs::open(dir, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::WUSR)?;
+    rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+    Ok(file.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn hold_space(_: &Path, _: u64) -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let read = std::fs::read_dir(dir).and_then(|entries| entries.map(|e| e.map(|e| e.path())).collect());
     read.map_err(|e| StoreError::io(format!("list {}", dir.display()), e))
@@ -341,9 +355,15 @@ impl SledStore {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Closes and opens sled, which saves its page table. Does nothing while it is read, or if the process is short of file descriptors.
-    /// No write may run. After an error, all calls fail.
-    pub(super) fn reopen(&self) -> Result<(), StoreError> {
+    /// Closes and opens sled, which saves its page table and writes `space_bytes` at most. No write may run. After an error, all calls fail.
+    ///
+    /// Does nothing while the store is read, or if disk space or file descriptors are short.
+    pub(super) fn reopen(&self, space_bytes: u64) -> Result<(), StoreError> {
+        let spare_space = match hold_space(self.anchor.path(), space_bytes).map_err(quota_as_full) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
+            // Not every file system can allocate in advance.
+            held => held.ok(),
+        };
         // These descriptors are held now, and freed just before sled needs them.
         let spare_files: io::Result<Vec<File>> =
             (0..FILES_TO_OPEN).map(|_| File::open(self.anchor.path())).collect();
@@ -356,7 +376,17 @@ impl SledStore {
         };
         *db = None;
         drop(spare_files);
-        *db = Some(open_db(self.anchor.path(), &self.options).map_err(|error| self.fail("reopen", error))?);
+        let open = || open_db(self.anchor.path(), &self.options).map_err(|error| self.fail("reopen", error));
+        let opened = match open() {
+            // Another program has filled the disk, and sled cannot open without writing.
+            Err(error) if error.source.kind() == io::ErrorKind::StorageFull => {
+                drop(spare_space);
+                remove_half_written_snapshots(&self.dir).and_then(|()| open())
+            }
+            opened => opened,
+        };
+        // A reader that has waited may be the first to report the failure, and does not know its cause.
+        *db = Some(opened.inspect_err(|error| tracing::error!(%error, "the sled store stays closed"))?);
         self.written_bytes.store(0, Ordering::Relaxed);
         raft::sometimes!("store/reopened");
         Ok(())
@@ -575,6 +605,41 @@ mod tests {
         // The operator chose another segment size. That is an error, but the store must not be discarded.
         let other = SledOptions { segment_bytes: 2 * SEGMENT_BYTES, ..options };
         assert!(other.open(1).is_err_and(|error| error.to_string().contains("buffer size")));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    #[ignore = "ci tier"]
+    fn a_store_stays_open_however_little_space_a_reopening_finds() {
+        use std::io::Read;
+        use std::process::{Command, Stdio};
+        const SPACE_BYTES: u64 = 1 << 20;
+        // The small file system exists in the namespace of this shell, until its input is closed.
+        let place = tempfile::tempdir().unwrap();
+        let mut shell = Command::new("unshare");
+        let script = r#"mount -t tmpfs -o size=8m tmpfs "$0" && echo && exec cat"#;
+        shell.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(place.path());
+        let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        shell.stdout.take().unwrap().read_exact(&mut [0]).expect("cannot mount a file system");
+        let root = PathBuf::from(format!("/proc/{}/root{}", shell.id(), place.path().display()));
+
+        let options = SledOptions::new(&root);
+        options.prepare().unwrap();
+        let store = options.create(1).unwrap();
+        store.seal().unwrap();
+        for (left_bytes, is_reopened) in [(0, false), (SPACE_BYTES, true), (2 * SPACE_BYTES, true)] {
+            let key = left_bytes.to_be_bytes();
+            store.load(vec![(key.to_vec(), Some(vec![1]))]).unwrap();
+            store.await_writes().unwrap();
+            let free = rustix::fs::statvfs(&root).unwrap();
+            let _filler = hold_space(&root, free.f_bavail * free.f_frsize - left_bytes).unwrap();
+
+            store.reopen(SPACE_BYTES).unwrap();
+            assert_eq!(store.written_bytes() == 0, is_reopened, "{left_bytes} bytes were free");
+            assert!(store.get(&key).unwrap().is_some());
+        }
+        drop(store);
+        shell.wait().unwrap();
     }
 
     #[test]
