@@ -1,6 +1,8 @@
 //! An operator starts a pod with a copy of another member's volume.
 
-use std::cell::Cell;
+use std::cell::OnceCell;
+
+use raft::core::Configuration;
 
 use super::ledger::NOTHING_DISCARDED;
 use super::mistakes::CONFLICT;
@@ -305,10 +307,12 @@ impl<S: Service> Operator<'_, S> {
     /// A copy that leads must halt once its original answers. But if it loses power first, it starts again with its new address recorded.
     /// It is then in the same state as a member that has moved, and the original counts as its old machine.
     async fn expect_late_copy_halts(&mut self, original: usize, copy: usize) -> Result<(), Failure> {
-        let has_stopped = Cell::new(false);
-        let has_restarted_as_moved = || {
-            has_stopped.set(has_stopped.get() || self.pods.raft(copy).is_none());
-            has_stopped.get() && self.knows_address(copy, copy)
+        let first_disk = self.pods.configure(copy, |it| it.volume.disk.clone());
+        let had_recorded_address = OnceCell::new();
+        let has_restarted_as_moved = || match self.pods.raft(copy) {
+            Some(raft) if first_disk.is_off() => *had_recorded_address
+                .get_or_init(|| has_member_at(&raft.membership().borrow().configuration, copy)),
+            _ => false,
         };
         let has_halted = || self.pods.halt_marker(copy).is_some();
         self.wait(ONE_PROCESS, || has_halted() || has_restarted_as_moved()).await?;
@@ -324,13 +328,6 @@ impl<S: Service> Operator<'_, S> {
         Ok(())
     }
 
-    /// Whether the committed configuration on `pod` has a member at the pod `place`.
-    fn knows_address(&self, pod: usize, place: usize) -> bool {
-        let address = format!("p{place}:peer");
-        let members = self.committed_members(pod);
-        members.is_some_and(|it| it.nodes.values().any(|member| member.address.contains(&address)))
-    }
-
     /// The only voter moves to the pod `new`, and then its old machine boots. That must halt, and the moved member go on. In the end,
     /// the member is back on the pod `old`, alone.
     async fn move_with_learner(&mut self, old: usize, new: usize) -> Result<(), Failure> {
@@ -343,7 +340,8 @@ impl<S: Service> Operator<'_, S> {
 
         self.pods.swap_volume(new, Some(self.pods.copy_volume(old)));
         self.pods.start(new);
-        self.wait("a moved member records its address", || self.knows_address(learner, new)).await?;
+        let knows_address = || self.committed_members(learner).is_some_and(|it| has_member_at(&it, new));
+        self.wait("a moved member records its address", knows_address).await?;
         self.pass(PATIENCE_NS / 2).await?;
         self.pods.start(old);
         let has_halted = |pod| self.pods.halt_marker(pod).is_some();
@@ -400,4 +398,9 @@ impl<S: Service> Operator<'_, S> {
         }
         Ok(())
     }
+}
+
+fn has_member_at(configuration: &Configuration, pod: usize) -> bool {
+    let address = format!("p{pod}:peer");
+    configuration.nodes.values().any(|member| member.address.contains(&address))
 }
