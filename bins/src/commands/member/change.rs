@@ -225,17 +225,18 @@ impl Changing {
 
     /// Waits until `id` answers reads. A member can vote before it has applied its log. Looks at least once.
     pub(super) async fn wait_for_reads(&self, id: NodeId, wait: Duration) -> Result<Reads, Failure> {
-        let began = RealClock.now();
-        let deadline = began + wait;
+        let deadline = RealClock.now() + wait;
+        let mut silent_since = RealClock.now();
         let answers = |view: &View| view.health().members.contains_key(&id);
         while let Some(view) = self.wait(id, deadline.since(RealClock.now()), answers).await? {
             let health = view.with_reports(&self.global).await.health();
             match health.members.get(&id).filter(|it| it.why_not_serving().is_none()) {
                 Some(health) if !health.has(Obstacle::Unknown) => return Ok(Reads::Answered),
-                Some(_) if RealClock.now().since(began) >= REPORT_PATIENCE.min(wait) => {
+                Some(_) if RealClock.now().since(silent_since) >= REPORT_PATIENCE.min(wait) => {
                     return Ok(Reads::Unknown);
                 }
-                _ => {}
+                Some(_) => {}
+                None => silent_since = RealClock.now(),
             }
             if RealClock.now() >= deadline {
                 break;

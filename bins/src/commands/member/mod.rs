@@ -140,9 +140,9 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// False for an older release, which the others take for healthy as soon as it has the log.
+/// Returns false if the member answers, but lacks the call for health, as 0.3.0 does. The others take it for healthy as soon as it has the log.
 ///
-/// Warns if nobody answers at the client address. That may be mistyped, or only out of reach from here.
+/// Returns true, with a warning, if nobody answers at its client address. That may be mistyped, or only out of reach from here.
 async fn reports_its_health(new: &MemberFlag, global: &GlobalArgs) -> bool {
     let address = &new.addresses.client;
     let Some(reports) = health::reports(std::slice::from_ref(address), global).await else { return false };
