@@ -17,22 +17,24 @@ use crate::store::{Store, StoreError, rows, summary};
 /// store too, so a large one is reopened less often.
 const REPLAY_BYTES_MIN: u64 = 32 << 20;
 const REPLAY_DIVISOR: u64 = 32;
-/// A reopening writes at most one segment of the engine and its page table, which is smaller than a replay.
-const SEGMENT_BYTES_MAX: u64 = 1 << 20;
+/// Room for the segment that sled rewrites when it opens. Its page table fits into 1/32 of the store.
+const REOPEN_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Bounds what the engine reads at the next start. Without the disk space for that, the start only takes longer.
 ///
-/// Reads of blocks wait during a reopening. So a new store is reopened while it is filled, and not as a whole once it has readers.
+/// Reads of blocks wait during a reopening. So a new store is reopened while it is filled, before it has readers.
 pub(super) fn reopen_if_due(blocks: &Blocks, spare_bytes: u64) -> Result<(), StoreError> {
     let share_bytes = blocks.bytes() / REPLAY_DIVISOR;
     let is_due = blocks.engine().replay_bytes() >= share_bytes.max(raft::drawn!(REPLAY_BYTES_MIN, 2_000));
-    let space_bytes = share_bytes + SEGMENT_BYTES_MAX;
+    let space_bytes = share_bytes + REOPEN_MARGIN_BYTES;
     if !is_due || spare_bytes < space_bytes || raft::mutant!("replay-unbounded") {
         return Ok(());
     }
     let engine = blocks.engine();
     let before = engine.get(rows::SUMMARY)?;
-    engine.reopen(space_bytes)?;
+    if !engine.reopen(space_bytes)? {
+        return Ok(());
+    }
     // sled leaves out damaged changes without an error, and the next checkpoint would hide that from the next start.
     if summary::is_kept(engine, before.as_deref())? || raft::mutant!("reopening-unchecked") {
         return Ok(());

@@ -175,11 +175,11 @@ impl Engine {
     }
 
     /// Tries to bring [`replay_bytes`](Self::replay_bytes) to 0, if `space_bytes` are free on the disk. Reads wait meanwhile, and no write
-    /// may run.
-    pub(crate) fn reopen(&self, space_bytes: u64) -> Result<(), StoreError> {
+    /// may run. Returns false if it was put off.
+    pub(crate) fn reopen(&self, space_bytes: u64) -> Result<bool, StoreError> {
         match &self.opened {
             Some(Opened::Sled(store)) => self.watched(|_| store.reopen(space_bytes)),
-            _ => Ok(()),
+            _ => Ok(false),
         }
     }
 

@@ -251,6 +251,14 @@ fn open_db(dir: &Path, options: &SledOptions) -> sled::Result<sled::Db> {
     }
 }
 
+/// sled's threads keep the lock of a closed store until their last sync has ended. On a slow disk, [`open_db`] would give up before that.
+fn await_closing(dir: &Path) {
+    // If this fails, the opening reports why.
+    if let Ok(file) = File::open(dir.join("db")) {
+        let _ = rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive);
+    }
+}
+
 fn failure(dir: &Path, what: &str, error: sled::Error) -> StoreError {
     let context = format!("{what} the sled store {}", dir.display());
     match error {
@@ -357,26 +365,32 @@ impl SledStore {
 
     /// Closes and opens sled, which saves its page table and writes `space_bytes` at most. No write may run. After an error, all calls fail.
     ///
-    /// Does nothing while the store is read, or if disk space or file descriptors are short.
-    pub(super) fn reopen(&self, space_bytes: u64) -> Result<(), StoreError> {
+    /// Returns false, and does nothing, while the store is read, or if disk space or file descriptors are short.
+    pub(super) fn reopen(&self, space_bytes: u64) -> Result<bool, StoreError> {
+        let mut db = match self.db.try_write() {
+            Ok(db) => db,
+            Err(TryLockError::WouldBlock) => return Ok(false),
+            Err(TryLockError::Poisoned(_)) => {
+                return Err(self.fail("reopen", io::Error::other("sled has panicked").into()));
+            }
+        };
         let spare_space = match hold_space(self.anchor.path(), space_bytes).map_err(quota_as_full) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(false),
             // Not every file system can allocate in advance.
             held => held.ok(),
         };
         // These descriptors are held now, and freed just before sled needs them.
         let spare_files: io::Result<Vec<File>> =
             (0..FILES_TO_OPEN).map(|_| File::open(self.anchor.path())).collect();
-        let mut db = match self.db.try_write() {
-            Ok(db) if spare_files.is_ok() => db,
-            Err(TryLockError::Poisoned(_)) => {
-                return Err(self.fail("reopen", io::Error::other("sled has panicked").into()));
-            }
-            Ok(_) | Err(TryLockError::WouldBlock) => return Ok(()),
-        };
+        if spare_files.is_err() {
+            return Ok(false);
+        }
         *db = None;
         drop(spare_files);
-        let open = || open_db(self.anchor.path(), &self.options).map_err(|error| self.fail("reopen", error));
+        let open = || {
+            await_closing(self.anchor.path());
+            open_db(self.anchor.path(), &self.options).map_err(|error| self.fail("reopen", error))
+        };
         let opened = match open() {
             // Another program has filled the disk, and sled cannot open without writing.
             Err(error) if error.source.kind() == io::ErrorKind::StorageFull => {
@@ -389,7 +403,7 @@ impl SledStore {
         *db = Some(opened.inspect_err(|error| tracing::error!(%error, "the sled store stays closed"))?);
         self.written_bytes.store(0, Ordering::Relaxed);
         raft::sometimes!("store/reopened");
-        Ok(())
+        Ok(true)
     }
 
     /// sled writes in the background. Until it is done, the end of its file does not show the space that earlier calls have used.
@@ -608,6 +622,24 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci tier"]
+    fn a_reopening_waits_for_a_slow_thread_of_sled() {
+        let root = tempfile::tempdir().unwrap();
+        let options = SledOptions::new(root.path());
+        options.prepare().unwrap();
+        let store = options.create(1).unwrap();
+        // Like one of sled's own threads, it keeps the file locked.
+        let handle = store.with_db("clone", |db| Ok(db.clone())).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                std::thread::park_timeout(Duration::from_secs(2));
+                drop(handle);
+            });
+            assert!(store.reopen(1 << 20).unwrap());
+        });
+    }
+
+    #[test]
     #[cfg(target_os = "linux")]
     #[ignore = "ci tier"]
     fn a_store_stays_open_however_little_space_a_reopening_finds() {
@@ -620,7 +652,10 @@ mod tests {
         let script = r#"mount -t tmpfs -o size=8m tmpfs "$0" && echo && exec cat"#;
         shell.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(place.path());
         let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        shell.stdout.take().unwrap().read_exact(&mut [0]).expect("cannot mount a file system");
+        if shell.stdout.take().unwrap().read_exact(&mut [0]).is_err() {
+            shell.wait().unwrap();
+            return testkit::skip("cannot mount a file system here");
+        }
         let root = PathBuf::from(format!("/proc/{}/root{}", shell.id(), place.path().display()));
 
         let options = SledOptions::new(&root);
@@ -634,8 +669,7 @@ mod tests {
             let free = rustix::fs::statvfs(&root).unwrap();
             let _filler = hold_space(&root, free.f_bavail * free.f_frsize - left_bytes).unwrap();
 
-            store.reopen(SPACE_BYTES).unwrap();
-            assert_eq!(store.written_bytes() == 0, is_reopened, "{left_bytes} bytes were free");
+            assert_eq!(store.reopen(SPACE_BYTES).unwrap(), is_reopened, "{left_bytes} bytes were free");
             assert!(store.get(&key).unwrap().is_some());
         }
         drop(store);

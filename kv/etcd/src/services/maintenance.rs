@@ -106,7 +106,7 @@ impl maintenance_server::Maintenance for Maintenance {
                 // `etcdctl endpoint health` ends with this call, and runbooks then replace the next disk. etcd's learners refuse it too.
                 // An alarm fails that command anyway, and must stay visible so that it can be cleared.
                 if members.is_empty()
-                    && let Some(why) = kv::internal::healing_obstacle(&self.0)
+                    && let Some(why) = kv::internal::replacement_obstacle(&self.0)
                 {
                     return Err(Status::unavailable(format!("not ready: {why}")));
                 }

@@ -40,7 +40,7 @@ pub fn own_health(api: &Api) -> Health {
 
 /// Why the next member must not be replaced yet, if this one is self-healing, gets its vote by itself, or has moved.
 #[must_use]
-pub fn healing_obstacle(api: &Api) -> Option<&'static str> {
+pub fn replacement_obstacle(api: &Api) -> Option<&'static str> {
     let heals = api.service.heals.load(std::sync::atomic::Ordering::Relaxed);
     let is_joining = api.service.role() == Some(MemberRole::Joining);
     if heals || is_joining { api.monitor().role_obstacle() } else { api.service.move_obstacle() }

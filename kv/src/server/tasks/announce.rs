@@ -68,7 +68,7 @@ struct Announcer<'a> {
     /// Those in the configuration at the first attempt. If they change later, the operator prepares a move.
     first_listed: Option<String>,
     has_warned: bool,
-    /// Since the leader has first answered, and known this member's disk.
+    /// Counted since the leader first listed this member with its incarnation.
     attempts: u32,
 }
 

@@ -10,7 +10,7 @@ use crate::client::NewMember;
 use crate::dry_run::Danger;
 use crate::internal::cluster_health::{ClusterHealth, blank_reports};
 use crate::internal::health::Obstacle;
-use crate::internal::{change_check, full_silent_members, healing_obstacle, health_reports, own_health};
+use crate::internal::{change_check, full_silent_members, health_reports, own_health, replacement_obstacle};
 use crate::wire::{NodeReport, PeerReport};
 
 const THIRD: NodeId = NodeId(3);
@@ -212,7 +212,7 @@ fn a_member_that_gets_its_vote_by_itself_is_not_healthy_without_it() {
 
         let api = api(&fourth);
         assert_eq!(
-            [api.monitor().health_obstacle(), healing_obstacle(&api)],
+            [api.monitor().health_obstacle(), replacement_obstacle(&api)],
             [Some("this member does not vote"); 2]
         );
     });
@@ -224,10 +224,10 @@ fn a_member_with_an_unrecorded_move_is_not_healthy() {
         let dir = tempfile::tempdir().unwrap();
         let voters = three(&net(), dir.path()).await;
         let api = api(&voters[0]);
-        assert_eq!(healing_obstacle(&api), None);
+        assert_eq!(replacement_obstacle(&api), None);
 
         api.service.has_unrecorded_move.store(true, std::sync::atomic::Ordering::Relaxed);
-        let why = healing_obstacle(&api);
+        let why = replacement_obstacle(&api);
         assert!(why.is_some_and(|why| why.contains("has moved")), "{why:?}");
         assert_eq!(api.monitor().health_obstacle(), why);
     });
