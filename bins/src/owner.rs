@@ -33,8 +33,14 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
     Some(format!(
         "{} belongs to user {user}, but the new files will belong to root; before a member runs as that user: chown -R {user} {}",
         existing.display(),
-        dir.display()
+        outermost_new(dir).display()
     ))
+}
+
+/// The first directory that is created on the way to `dir`. The member's user must be able to enter all of them.
+fn outermost_new(dir: &Path) -> &Path {
+    let is_missing = |path: &&Path| path.file_name().is_some() && !path.exists();
+    dir.ancestors().take_while(is_missing).last().unwrap_or(dir)
 }
 
 /// Fails if this user may not read one of a member's files. A check or a recovery would take that file for damaged.
@@ -229,6 +235,13 @@ impl Drop for ForOwner<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_covers_every_new_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(outermost_new(&dir.path().join("a/b/c")), dir.path().join("a"));
+        assert_eq!(outermost_new(dir.path()), dir.path());
+    }
 
     #[test]
     fn new_files_go_to_the_owner_of_their_directory() {
