@@ -134,7 +134,7 @@ fn of_address(
             (
                 ConcernKind::EmptyMember,
                 format!(
-                    "finds a copy of the volume of member {copied} at {address}, in place of member {id}; stop that node, and start it with its own volume or an empty one"
+                    "finds member {copied} also at {address}, in place of member {id}; if both addresses lead to one process, keep it running, and correct the address; if a second one runs there from a copy of the volume, stop it, and start it with its own volume or an empty one"
                 ),
             )
         }
