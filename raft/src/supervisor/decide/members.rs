@@ -45,7 +45,20 @@ impl Situation<'_> {
         let is_by_address = (own.is_empty() && member.incarnation == 0)
             || (is_elsewhere && !crate::mutant!("heal-trusts-names"));
         let listed = self.list.iter().find(|(_, listed)| is_by_address && overlap(listed, &member.address));
-        listed.map_or(own, |(name, _)| name.clone())
+        let name = listed.map(|(name, _)| name).filter(|name| !self.votes_beside(member, name));
+        name.map_or(own, String::clone)
+    }
+
+    /// Whether `member` is a voter, and has the same address as a voter that calls itself `name`. One of them has then moved to the address
+    /// of the other, which is down. It has brought its own vote, so it must not count as the other's successor: the cluster would lose a voter.
+    fn votes_beside(&self, member: &Member, name: &str) -> bool {
+        let voters = || self.configuration.voters.iter().filter_map(|id| self.configuration.nodes.get(id));
+        let is_other = |voter: &Member| {
+            overlap(&voter.address, &member.address) && (self.naming.read)(&voter.context) == name
+        };
+        voters().any(|voter| voter == member)
+            && voters().any(is_other)
+            && !crate::mutant!("moved-voter-succeeds")
     }
 
     /// The members that count under this name, oldest first.
@@ -345,6 +358,18 @@ mod tests {
             assert_eq!(text(judge(&members, &[2], &[], |it| it.removals())), "", "{address}");
             let former = if address == "c:1" { "" } else { "remove 3" };
             assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), former);
+        }
+    }
+
+    #[test]
+    fn a_voter_that_moves_to_the_address_of_another_is_not_its_successor() {
+        // The list still has the address for a, or already for c.
+        for address in ["a:1", "c:1"] {
+            let mut members = configuration("1a 2b 3c");
+            for id in [1, 3] {
+                members.nodes.get_mut(&NodeId(id)).unwrap().address = address.to_owned();
+            }
+            assert_eq!(text(judge(&members, &[1], &[], |it| it.removals())), "", "{address}");
         }
     }
 

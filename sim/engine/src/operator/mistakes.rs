@@ -367,7 +367,36 @@ impl<S: Service> Operator<'_, S> {
         self.expect_voters(before, "a member that answers is not removed")
     }
 
+    /// A member moves to the address of one that is down. The list may say so, and give that one the free address. Then both return.
+    async fn take_address(&mut self) -> Result<(), Failure> {
+        let (order, before) = (self.shuffled(), self.voters_of_first_pod());
+        let (down, moved) = (order[0], order[1]);
+        let moved_volume = self.pods.swap_volume(moved, None);
+        let down_volume = self.pods.swap_volume(down, Some(moved_volume));
+        self.pods.configure(down, |it| it.name = moved);
+        if self.random.chance(500) {
+            let whole = pods::list(self.size);
+            let mut list = whole.clone();
+            list.insert(pods::name(moved), whole[&pods::name(down)].clone());
+            list.insert(pods::name(down), whole[&pods::name(moved)].clone());
+            (0..self.size).for_each(|pod| self.pods.set_list(pod, list.clone()));
+        }
+        self.pods.start(down);
+        self.pass(2 * PATIENCE_NS).await?;
+
+        let moved_volume = self.pods.swap_volume(down, Some(down_volume));
+        self.pods.swap_volume(moved, Some(moved_volume));
+        self.pods.configure(down, |it| it.name = down);
+        (0..self.size).for_each(|pod| self.pods.set_list(pod, pods::list(self.size)));
+        self.start_all();
+        self.settle().await?;
+        self.expect_voters(before, "a listed member without a successor stays")
+    }
+
     pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
+        if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
+            return self.take_address().await;
+        }
         let (order, before) = (self.shuffled(), self.voters_of_first_pod());
         let restart = |name| {
             self.pods.stop(order[0]);

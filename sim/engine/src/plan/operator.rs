@@ -57,7 +57,7 @@ pub enum Act {
     ShortList,
     /// The list has a wrong address, or lacks a member.
     MisspellList,
-    /// A member starts with the name of another one.
+    /// A member starts with the name of another one, or moves to its address.
     CopyName,
     /// A member starts with the volume of another cluster.
     StrayVolume,
