@@ -295,6 +295,11 @@ fn waiting_for_a_slow_learner_times_out() {
     node.report.peers[2].answers = false;
     let (output, _) = member(node, &["promote", "4", "--wait", "0.5"]);
     assert_eq!(code(&output), 1, "{}", output_of(&output));
+    assert!(stderr(&output).contains("member 4 does not answer"), "{}", output_of(&output));
+    // A script that adds it as a voter must not go on.
+    let (output, _) = member(ScriptedNode::new(applies), &["add", "4=127.0.0.1:41,127.0.0.1:40"]);
+    assert_eq!(code(&output), 1, "{}", output_of(&output));
+    assert!(stderr(&output).contains("`raftkv member promote 4`"), "{}", output_of(&output));
     // `--force` promotes it anyway.
     let node = ScriptedNode { learner_speed: 0, ..ScriptedNode::new(applies) };
     let (output, node) = member(node, &["promote", "4", "--wait", "0.5", "--force"]);

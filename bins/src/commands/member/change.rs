@@ -276,8 +276,13 @@ impl Changing {
 
     /// The failure of a command that has waited for `id` in vain.
     pub(super) async fn still_behind(&self, id: NodeId, what_then: &str) -> Failure {
-        let is_short = View::of(&self.client).await.is_ok_and(|view| view.is_short_of_space(id));
-        let lack = if is_short { "does not have enough disk space" } else { "has not caught up yet" };
+        let lack = match View::of(&self.client).await {
+            Ok(view) if view.is_short_of_space(id) => "does not have enough disk space",
+            Ok(view) if !view.health().members.contains_key(&id) => {
+                "does not answer, so it has not caught up yet"
+            }
+            _ => "has not caught up yet",
+        };
         Failure::Negative(format!("member {} {lack}; {what_then}", id.0))
     }
 

@@ -99,7 +99,10 @@ fn check_new(view: &View, new: &MemberFlag) -> Result<(), Failure> {
         return Err(refused(Reason::IdUsed(id)));
     }
     if view.role(id).is_some() && !is_same(view.member(id), &new.addresses) {
-        return Err(refused(Reason::AlreadyMember(id)));
+        return Err(Failure::NotDone(format!(
+            "member {} is in the cluster already, with other addresses; change them with `raftkv member update`, or choose another id",
+            id.0
+        )));
     }
     Ok(())
 }
@@ -121,7 +124,13 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let wait = args.wait.wait;
     let deadline = RealClock.now() + wait;
     let state = match view.role(id) {
-        Some(MemberRole::Learner) => "is a learner",
+        Some(MemberRole::Learner) if args.learner => "is a learner",
+        Some(MemberRole::Learner) => {
+            return Err(Failure::Negative(format!(
+                "member {0} is a learner, and stays one; `raftkv member promote {0}` makes it a voter",
+                id.0
+            )));
+        }
         Some(MemberRole::Joining) if wait.is_zero() => "is joining",
         _ => {
             if !wait.is_zero() && changing.wait_for_vote(id, wait).await?.is_none() {
