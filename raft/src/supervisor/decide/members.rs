@@ -37,28 +37,30 @@ pub struct Situation<'a> {
 }
 
 impl Situation<'_> {
-    /// The name under which a member counts; empty if it has none. That is the one listed for its address if its own is listed
-    /// elsewhere, as after a copied command line. One that `etcdctl member add` has announced has only an address.
+    /// The name under which a member counts; empty if it has none. That is its own, with two exceptions that take the name listed for its
+    /// address: a member that `etcdctl member add` has announced has only an address, and one may have a copied name.
     fn name_of(&self, member: &Member) -> String {
         let own = (self.naming.read)(&member.context);
-        let is_elsewhere = self.list.get(&own).is_some_and(|listed| !overlap(listed, &member.address));
         let is_by_address = (own.is_empty() && member.incarnation == 0)
-            || (is_elsewhere && !crate::mutant!("heal-trusts-names"));
+            || (self.has_copied_name(member, &own) && !crate::mutant!("heal-trusts-names"));
         let listed = self.list.iter().find(|(_, listed)| is_by_address && overlap(listed, &member.address));
-        let name = listed.map(|(name, _)| name).filter(|name| !self.votes_beside(member, name));
-        name.map_or(own, String::clone)
+        listed.map_or(own, |(name, _)| name.clone())
     }
 
-    /// Whether `member` is a voter, and has the same address as a voter that calls itself `name`. One of them has then moved to the address
-    /// of the other, which is down. It has brought its own vote, so it must not count as the other's successor: the cluster would lose a voter.
-    fn votes_beside(&self, member: &Member, name: &str) -> bool {
-        let voters = || self.configuration.voters.iter().filter_map(|id| self.configuration.nodes.get(id));
-        let is_other = |voter: &Member| {
-            overlap(&voter.address, &member.address) && (self.naming.read)(&voter.context) == name
+    /// Whether the member's name is listed at another address, where another voter has it too, as after a copied command line.
+    ///
+    /// Without that namesake, the member is moving. Under the name of its address it would seem to have a successor, or to be one, and an
+    /// intact member would be removed.
+    fn has_copied_name(&self, member: &Member, name: &str) -> bool {
+        let Some(listed) = self.list.get(name).filter(|listed| !overlap(listed, &member.address)) else {
+            return false;
         };
-        voters().any(|voter| voter == member)
-            && voters().any(is_other)
-            && !crate::mutant!("moved-voter-succeeds")
+        let is_namesake = |(id, other): (&NodeId, &Member)| {
+            self.is_to_vote(*id)
+                && overlap(listed, &other.address)
+                && (self.naming.read)(&other.context) == name
+        };
+        self.configuration.nodes.iter().any(is_namesake) || crate::mutant!("moved-voter-succeeds")
     }
 
     /// The members that count under this name, oldest first.
@@ -94,7 +96,10 @@ impl Situation<'_> {
             let is_gone = |id: &NodeId| {
                 let is_silent =
                     self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"));
-                let is_spared = successor.is_none() && !is_listed && self.may_be_unlisted_by_mistake(*id);
+                let is_spared = match successor {
+                    Some(successor) => self.may_have_swapped_volumes(*id, successor),
+                    None => !is_listed && self.may_be_unlisted_by_mistake(*id),
+                };
                 is_silent && !is_spared
             };
             let gone: Vec<NodeId> = ids.filter(is_gone).collect();
@@ -136,6 +141,17 @@ impl Situation<'_> {
             }
         }
         misplaced
+    }
+
+    /// Two voters have one name and one address, and a listed name has no member. The one that answers may have left that name, because its volume is
+    /// mounted in the other's place. The silent one may yet start under the free name, so the cluster must not shrink.
+    fn may_have_swapped_volumes(&self, silent: NodeId, successor: NodeId) -> bool {
+        let voter =
+            |id| self.configuration.nodes.get(&id).filter(|_| self.configuration.voters.contains(&id));
+        let (Some(silent), Some(successor)) = (voter(silent), voter(successor)) else { return false };
+        overlap(&silent.address, &successor.address)
+            && self.list.keys().any(|name| self.members_named(name).is_empty())
+            && !crate::mutant!("moved-voter-succeeds")
     }
 
     /// The member that has caught up at the address of `former`, under another name.
@@ -362,14 +378,27 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_moves_to_the_address_of_another_is_not_its_successor() {
-        // The list still has the address for a, or already for c.
-        for address in ["a:1", "c:1"] {
-            let mut members = configuration("1a 2b 3c");
-            for id in [1, 3] {
-                members.nodes.get_mut(&NodeId(id)).unwrap().address = address.to_owned();
-            }
-            assert_eq!(text(judge(&members, &[1], &[], |it| it.removals())), "", "{address}");
+    fn a_member_that_moves_neither_is_nor_has_a_successor() {
+        // The members; the one that is not at its listed address, and where it is; the silent ones; the changes.
+        let cases: [(&str, u64, &str, &[u64], &str); 8] = [
+            // c has moved to the address of a. The list does not say so yet.
+            ("1a 2b 3c", 3, "a:1", &[1], ""),
+            ("1a 2b 3c?", 3, "a:1", &[1], ""),
+            // The list says that a has left its address to c.
+            ("1a 2b 3c", 1, "c:1", &[1], ""),
+            ("1a 2b 3c?", 1, "c:1", &[1], ""),
+            // One of them has also lost its disk.
+            ("1a 2b 3c 4c?", 1, "c:1", &[1, 3], "remove 3, promote 4"),
+            ("1a 2b 3c 4a?", 1, "c:1", &[1], "remove 1, promote 4"),
+            // The volume of c is mounted in place of that of a, until c has another member.
+            ("1a 2b 3a", 3, "a:1", &[1], ""),
+            ("1a 2b 3a 4c+", 3, "a:1", &[1], "remove 1"),
+        ];
+        for (members, id, address, silent, expected) in cases {
+            let mut configuration = configuration(members);
+            configuration.nodes.get_mut(&NodeId(id)).unwrap().address = address.to_owned();
+            let changes = judge(&configuration, silent, &[], |it| it.removals());
+            assert_eq!(text(changes), expected, "{members}, {id} at {address}");
         }
     }
 

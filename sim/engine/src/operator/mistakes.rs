@@ -367,32 +367,37 @@ impl<S: Service> Operator<'_, S> {
         self.expect_voters(before, "a member that answers is not removed")
     }
 
-    /// A member moves to the address of one that is down. The list may say so, and give that one the free address. Then both return.
+    /// A member moves to the pod of one that is down, with or without its name. The list may say so, and give the other one the free address.
+    /// Then both return.
     async fn take_address(&mut self) -> Result<(), Failure> {
         let (order, before) = (self.shuffled(), self.voters_of_first_pod());
-        let (down, moved) = (order[0], order[1]);
-        let moved_volume = self.pods.swap_volume(moved, None);
-        let down_volume = self.pods.swap_volume(down, Some(moved_volume));
-        self.pods.configure(down, |it| it.name = moved);
-        if self.random.chance(500) {
-            let whole = pods::list(self.size);
-            let mut list = whole.clone();
-            list.insert(pods::name(moved), whole[&pods::name(down)].clone());
-            list.insert(pods::name(down), whole[&pods::name(moved)].clone());
-            (0..self.size).for_each(|pod| self.pods.set_list(pod, list.clone()));
+        let (from_pod, to_pod) = (order[0], order[1]);
+        let moved_volume = self.pods.swap_volume(from_pod, None);
+        let stopped_volume = self.pods.swap_volume(to_pod, Some(moved_volume));
+        let keeps_name = self.random.chance(700);
+        if keeps_name {
+            self.pods.configure(to_pod, |it| it.name = from_pod);
         }
-        self.pods.start(down);
+        if keeps_name && self.random.chance(500) {
+            let usual = pods::list(self.size);
+            let mut swapped = usual.clone();
+            swapped.insert(pods::name(from_pod), usual[&pods::name(to_pod)].clone());
+            swapped.insert(pods::name(to_pod), usual[&pods::name(from_pod)].clone());
+            (0..self.size).for_each(|pod| self.pods.set_list(pod, swapped.clone()));
+        }
+        self.pods.start(to_pod);
         self.pass(2 * PATIENCE_NS).await?;
 
-        let moved_volume = self.pods.swap_volume(down, Some(down_volume));
-        self.pods.swap_volume(moved, Some(moved_volume));
-        self.pods.configure(down, |it| it.name = down);
+        let moved_volume = self.pods.swap_volume(to_pod, Some(stopped_volume));
+        self.pods.swap_volume(from_pod, Some(moved_volume));
+        self.pods.configure(to_pod, |it| it.name = to_pod);
         (0..self.size).for_each(|pod| self.pods.set_list(pod, pods::list(self.size)));
         self.start_all();
         self.settle().await?;
         self.expect_voters(before, "a listed member without a successor stays")
     }
 
+    /// In half of the runs, the member takes the other's address instead.
     pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
         if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
             return self.take_address().await;
