@@ -95,6 +95,11 @@ pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
         (Ok(true), _) | (_, true) => {}
         (Err(error), false) if error.kind() == io::ErrorKind::PermissionDenied => {
             let user = geteuid().as_raw();
+            if let Some(parent) = closed_parent(dir) {
+                return Failure::NotDone(format!(
+                    "{failure}. User {user} may not enter {parent:?}; check its owner and mode, and those of {dir:?}"
+                ));
+            }
             return Failure::NotDone(format!(
                 "{failure}. If this is the member's data directory, and this its user: chown -R {user} {}",
                 dir.display()
@@ -112,6 +117,13 @@ pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
             ))
         }
     }
+}
+
+/// The outermost directory above `dir` that this user may not enter.
+fn closed_parent(dir: &Path) -> Option<&Path> {
+    let is_closed =
+        |path: &&Path| accessat(CWD, *path, Access::EXEC_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
+    dir.ancestors().skip(1).filter(is_closed).last()
 }
 
 /// A command that only reads a member's files still locks them. If root created the lock file for that, the member could not start.

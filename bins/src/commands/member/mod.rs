@@ -100,7 +100,7 @@ fn check_new(view: &View, new: &MemberFlag) -> Result<(), Failure> {
     }
     if view.role(id).is_some() && !is_same(view.member(id), &new.addresses) {
         return Err(Failure::NotDone(format!(
-            "member {} is in the cluster already, with other addresses; change them with `raftkv member update`, or choose another id",
+            "member {} is in the cluster already; choose another id, or change that member with `raftkv member update` or `raftkv member promote`",
             id.0
         )));
     }
