@@ -3,6 +3,7 @@
 //! All new files are private. So after `sudo raftkv snapshot restore`, a member that runs as the directory's owner could read none
 //! of them. The command cannot refuse: in a container, the member may run as root too, on a volume of another user.
 
+use std::fmt::Display;
 use std::fs::{DirEntry, File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -15,6 +16,7 @@ use rustix::fs::{Access, AtFlags, CWD, Dir, Mode, OFlags, accessat, open, openat
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use crate::commands::local::quoted;
 use crate::failure::Failure;
 
 const ROOT: u32 = 0;
@@ -31,10 +33,17 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
         return None;
     }
     Some(format!(
-        "{} belongs to user {user}, but the new files will belong to root; before a member runs as that user: chown -R {user} {}",
+        "{} belongs to user {user}, but the new files will belong to root; before a member runs as that user: {}",
         existing.display(),
-        outermost_new(dir).display()
+        chown_command(user, outermost_new(dir))
     ))
+}
+
+/// The command that gives all of `dir` to `user`.
+fn chown_command(user: impl Display, dir: &Path) -> String {
+    // `chown -R` follows a symbolic link only with a slash after it.
+    let dir = if dir.is_symlink() { dir.join("") } else { dir.to_owned() };
+    format!("chown -R {user} {}", quoted(&dir.to_string_lossy()))
 }
 
 /// The first directory that is created on the way to `dir`. The member's user must be able to enter all of them.
@@ -101,8 +110,8 @@ pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
                 ));
             }
             return Failure::NotDone(format!(
-                "{failure}. If this is the member's data directory, and this its user: chown -R {user} {}",
-                dir.display()
+                "{failure}. If this is the member's data directory, and this its user: {}",
+                chown_command(user, dir)
             ));
         }
         _ => return failure,
@@ -112,8 +121,8 @@ pub(crate) fn with_denied_file(failure: Failure, dir: &Path) -> Failure {
         Err(denied) => {
             let user = geteuid().as_raw();
             Failure::NotDone(format!(
-                "{failure}. {denied}. If this is the member's user: chown -R {user} {}",
-                dir.display()
+                "{failure}. {denied}. If this is the member's user: {}",
+                chown_command(user, dir)
             ))
         }
     }
@@ -163,8 +172,8 @@ fn group_warning(path: &Path, dir: &Metadata) -> Option<String> {
     let group = dir.gid();
     let is_shared = dir.uid() == ROOT && group != ROOT && dir.mode() & GROUP_MAY_WRITE != 0;
     (geteuid().is_root() && is_shared).then(|| {
-        let path = path.display();
-        format!("group {group} may write {path}, but only root can read the new files; before a member runs as another user: chown -R USER {path}")
+        let (command, path) = (chown_command("USER", path), path.display());
+        format!("group {group} may write {path}, but only root can read the new files; before a member runs as another user: {command}")
     })
 }
 
@@ -253,6 +262,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(outermost_new(&dir.path().join("a/b/c")), dir.path().join("a"));
         assert_eq!(outermost_new(dir.path()), dir.path());
+    }
+
+    #[test]
+    fn the_advice_works_for_a_link_with_a_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("my data");
+        std::os::unix::fs::symlink(dir.path(), &link).unwrap();
+        assert_eq!(chown_command(7, &link), format!("chown -R 7 '{}/'", link.display()));
     }
 
     #[test]

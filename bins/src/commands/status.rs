@@ -59,6 +59,10 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             let line = format!("member {} was added at {peer}, but has not started there", id.0);
             print(terminal::message(&line).as_bytes())?;
         }
+        for Member { id, client, .. } in hidden(answers, members) {
+            let line = format!("member {} does not answer: another node is at its address {client}", id.0);
+            print(terminal::message(&line).as_bytes())?;
+        }
         survey.remarks().try_for_each(|line| print(line.as_bytes()))?;
         let mut lines =
             following.iter().flat_map(|report| std::iter::once(&report.summary).chain(&report.problems));
@@ -74,7 +78,8 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             print(no_leader(answers, members, global).await.as_bytes())?;
         }
     }
-    let all_answer = answers.iter().all(|answer| answer.report.is_ok());
+    let all_answer =
+        answers.iter().all(|answer| answer.report.is_ok()) && hidden(answers, members).is_empty();
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
@@ -109,6 +114,14 @@ fn all_store_writes(answers: &[Answer], health: &ClusterHealth) -> bool {
 /// The members that cannot be asked, because the cluster learns their addresses for clients only when they first run.
 fn not_started<'a>(answers: &'a [Answer], members: &'a [Member]) -> impl Iterator<Item = &'a Member> {
     members.iter().filter(|member| member.client.is_empty() && answers.iter().all(|it| id(it) != member.id))
+}
+
+/// The members that do not answer the leader, and have no row because their address for clients leads to another node.
+fn hidden<'a>(answers: &[Answer], members: &'a [Member]) -> Vec<&'a Member> {
+    let Some(leader) = leader(answers) else { return Vec::new() };
+    let is_silent = |member: &Member| leader.peers.iter().any(|peer| peer.id == member.id.0 && !peer.answers);
+    let has_row = |member: &Member| answers.iter().any(|answer| id(answer) == member.id);
+    members.iter().filter(|it| !it.client.is_empty() && is_silent(it) && !has_row(it)).collect()
 }
 
 /// The health of the members that answer both the leader and this command. Empty without a leader.
@@ -490,6 +503,29 @@ mod tests {
         assert_eq!(lines[0].find("role"), lines[1].find("leader"));
         assert_eq!(lines[0].find("log "), lines[1].find("64.0 MiB"));
         assert!(lines[2].contains("h:2       no answer: connection refused"), "{text}");
+    }
+
+    #[test]
+    fn a_dead_member_is_reported_although_another_answers_at_its_address() {
+        let peer = |id, answers| PeerReport {
+            id,
+            space: Space::Ample,
+            matched: 0,
+            next: 1,
+            silent_ticks: 0,
+            answers,
+        };
+        let mut answers = [report(1, RoleName::Leader, 3), report(2, RoleName::Follower, 3)];
+        answers[0].report.as_mut().unwrap().peers = vec![peer(2, true), peer(3, false)];
+        let members = [2, 3].map(|id| Member {
+            id: NodeId(id),
+            name: String::new(),
+            client: "h:2".into(),
+            peer: String::new(),
+            role: kv::wire::MemberRole::Voter,
+            leader: false,
+        });
+        assert_eq!(hidden(&answers, &members), [&members[1]]);
     }
 
     #[test]

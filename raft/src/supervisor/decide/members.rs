@@ -47,7 +47,8 @@ impl Situation<'_> {
         listed.map_or(own, |(name, _)| name.clone())
     }
 
-    /// Whether the member's name is listed at another address, where another voter has it too, as after a copied command line.
+    /// Whether the member's name is listed at another address, where a voter or a joining learner has it too, as after a copied
+    /// command line.
     ///
     /// Without that namesake, the member is moving. Under the name of its address it would seem to have a successor, or to be one, and an
     /// intact member would be removed.
@@ -143,15 +144,21 @@ impl Situation<'_> {
         misplaced
     }
 
-    /// Two voters have one name and one address, and a listed name has no member. The one that answers may have left that name, because its volume is
+    /// Two voters have one name, and a listed name is free. The one that answers may have left that name, because its volume is
     /// mounted in the other's place. The silent one may yet start under the free name, so the cluster must not shrink.
     fn may_have_swapped_volumes(&self, silent: NodeId, successor: NodeId) -> bool {
-        let voter =
-            |id| self.configuration.nodes.get(&id).filter(|_| self.configuration.voters.contains(&id));
-        let (Some(silent), Some(successor)) = (voter(silent), voter(successor)) else { return false };
-        overlap(&silent.address, &successor.address)
-            && self.list.keys().any(|name| self.members_named(name).is_empty())
+        let voters = &self.configuration.voters;
+        voters.contains(&silent)
+            && voters.contains(&successor)
+            && self.list.keys().any(|name| self.is_free(name))
             && !crate::mutant!("moved-voter-succeeds")
+            && !crate::mutant!("heal-trusts-names")
+    }
+
+    /// Whether no member of this name votes or has caught up.
+    fn is_free(&self, name: &str) -> bool {
+        let holds_it = |id: &NodeId| self.configuration.voters.contains(id) || self.caught_up.contains(id);
+        !self.members_named(name).iter().any(|(id, _)| holds_it(id))
     }
 
     /// The member that has caught up at the address of `former`, under another name.
@@ -371,16 +378,16 @@ mod tests {
         for address in ["c:1", "unlisted:1"] {
             let mut members = configuration("1a 2b 3b");
             members.nodes.get_mut(&NodeId(3)).unwrap().address = address.to_owned();
-            assert_eq!(text(judge(&members, &[2], &[], |it| it.removals())), "", "{address}");
-            let former = if address == "c:1" { "" } else { "remove 3" };
-            assert_eq!(text(judge(&members, &[3], &[], |it| it.removals())), former);
+            for silent in [2, 3] {
+                assert_eq!(text(judge(&members, &[silent], &[], |it| it.removals())), "", "{address}");
+            }
         }
     }
 
     #[test]
     fn a_member_that_moves_neither_is_nor_has_a_successor() {
         // The members; the one that is not at its listed address, and where it is; the silent ones; the changes.
-        let cases: [(&str, u64, &str, &[u64], &str); 8] = [
+        let cases: [(&str, u64, &str, &[u64], &str); 11] = [
             // c has moved to the address of a. The list does not say so yet.
             ("1a 2b 3c", 3, "a:1", &[1], ""),
             ("1a 2b 3c?", 3, "a:1", &[1], ""),
@@ -392,7 +399,11 @@ mod tests {
             ("1a 2b 3c 4a?", 1, "c:1", &[1], "remove 1, promote 4"),
             // The volume of c is mounted in place of that of a, until c has another member.
             ("1a 2b 3a", 3, "a:1", &[1], ""),
+            ("1a 2b 3a 4c+", 3, "a:1", &[1, 4], ""),
             ("1a 2b 3a 4c+", 3, "a:1", &[1], "remove 1"),
+            // Besides, a has got a new address.
+            ("1a 2b 3a", 1, "former:1", &[1], ""),
+            ("1a 2b 3a 4c", 1, "former:1", &[1], "remove 1"),
         ];
         for (members, id, address, silent, expected) in cases {
             let mut configuration = configuration(members);

@@ -49,7 +49,8 @@ impl Cluster {
             if dir.exists() {
                 std::fs::remove_dir_all(&dir)?;
             }
-            std::fs::create_dir_all(&dir)?;
+            // A member that creates its data directory itself also checks the parent after each sync, until its next start.
+            std::fs::create_dir_all(dir.join("data"))?;
             let mut command = match mode {
                 Mode::Native => Command::new(raftkv),
                 Mode::Callgrind => callgrind::command(raftkv, &dir),
