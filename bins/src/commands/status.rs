@@ -50,6 +50,8 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
         all["other_clusters"] = others.iter().map(Side::json).collect();
         all["not_started"] = not_started(answers, members).map(|member| json_id(member.id.0)).collect();
+        all["silent_without_row"] =
+            silent_without_row(answers, members).iter().map(|member| json_id(member.id.0)).collect();
         all["following"] = following.as_ref().map(switch::json).into();
         all["fronts"] = fronts::json(&fronts);
         print_json(&all)?;
@@ -59,7 +61,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             let line = format!("member {} was added at {peer}, but has not started there", id.0);
             print(terminal::message(&line).as_bytes())?;
         }
-        for Member { id, client, .. } in hidden(answers, members) {
+        for Member { id, client, .. } in silent_without_row(answers, members) {
             let line = format!("member {} does not answer: another node is at its address {client}", id.0);
             print(terminal::message(&line).as_bytes())?;
         }
@@ -79,7 +81,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         }
     }
     let all_answer =
-        answers.iter().all(|answer| answer.report.is_ok()) && hidden(answers, members).is_empty();
+        answers.iter().all(|answer| answer.report.is_ok()) && silent_without_row(answers, members).is_empty();
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
@@ -121,7 +123,9 @@ fn hidden<'a>(answers: &[Answer], members: &'a [Member]) -> Vec<&'a Member> {
     let Some(leader) = leader(answers) else { return Vec::new() };
     let is_silent = |member: &Member| leader.peers.iter().any(|peer| peer.id == member.id.0 && !peer.answers);
     let has_row = |member: &Member| answers.iter().any(|answer| id(answer) == member.id);
-    members.iter().filter(|it| !it.client.is_empty() && is_silent(it) && !has_row(it)).collect()
+    let is_address_taken =
+        |member: &Member| answers.iter().any(|it| it.endpoint == member.client && it.report.is_ok());
+    members.iter().filter(|it| is_silent(it) && !has_row(it) && is_address_taken(it)).collect()
 }
 
 /// The health of the members that answer both the leader and this command. Empty without a leader.
@@ -525,7 +529,7 @@ mod tests {
             role: kv::wire::MemberRole::Voter,
             leader: false,
         });
-        assert_eq!(hidden(&answers, &members), [&members[1]]);
+        assert_eq!(silent_without_row(&answers, &members), [&members[1]]);
     }
 
     #[test]

@@ -144,8 +144,10 @@ impl Situation<'_> {
         misplaced
     }
 
-    /// Two voters have one name, and a listed name is free. The one that answers may have left that name, because its volume is
-    /// mounted in the other's place. The silent one may yet start under the free name, so the cluster must not shrink.
+    /// Whether a silent member and its successor of the same name both vote, while another listed name [is free](Self::is_free).
+    ///
+    /// The successor may have left that name, because its volume is mounted in the other's place. The silent one may yet start under the
+    /// free name, so the cluster must not shrink.
     fn may_have_swapped_volumes(&self, silent: NodeId, successor: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)

@@ -397,7 +397,7 @@ impl<S: Service> Operator<'_, S> {
         self.expect_voters(before, "a listed member without a successor stays")
     }
 
-    /// A member runs under the name of another, which stops for a while. In half of the runs, it takes that one's address and not its name.
+    /// A member runs under the name of another, which stops for a while. In half of the runs, it [takes that one's address](Self::take_address).
     pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
         if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
             return self.take_address().await;
