@@ -120,6 +120,12 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
             return Ok(yes_if(safe));
         }
     }
+    if view.role(id) == Some(MemberRole::Voter) && !view.health().members.contains_key(&id) {
+        eprintln!(
+            "raftkv: member {} is a voter already, but does not answer; if it has lost its disk, give it a new id with `raftkv member replace`",
+            id.0
+        );
+    }
     let view = add_learner(&changing, view, &args.member, !args.learner).await?;
     let wait = args.wait.wait;
     let deadline = RealClock.now() + wait;
