@@ -119,7 +119,7 @@ fn not_started<'a>(answers: &'a [Answer], members: &'a [Member]) -> impl Iterato
 }
 
 /// The members that do not answer the leader, and have no row because their address for clients leads to another node.
-fn hidden<'a>(answers: &[Answer], members: &'a [Member]) -> Vec<&'a Member> {
+fn silent_without_row<'a>(answers: &[Answer], members: &'a [Member]) -> Vec<&'a Member> {
     let Some(leader) = leader(answers) else { return Vec::new() };
     let is_silent = |member: &Member| leader.peers.iter().any(|peer| peer.id == member.id.0 && !peer.answers);
     let has_row = |member: &Member| answers.iter().any(|answer| id(answer) == member.id);
