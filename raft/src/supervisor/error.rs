@@ -226,7 +226,7 @@ pub enum PrepareError {
         path: PathBuf,
     },
     /// A forced recovery is refused.
-    #[error("--force-new-cluster is refused: {0}. After {REFUSALS_MAX} refusals the flag is ignored")]
+    #[error("--force-new-cluster is refused: {0}. After at most {REFUSALS_MAX} refusals the flag is ignored")]
     Refused(RecoveryRefusal),
     /// A recovery has failed.
     #[error(transparent)]
@@ -251,6 +251,13 @@ pub enum RecoveryRefusal {
 }
 
 impl RecoveryRefusal {
+    pub(super) const fn objection(&self) -> Option<&Objection> {
+        match self {
+            Self::Objection { objection, .. } => Some(objection),
+            Self::Loss { .. } | Self::Unable { .. } => None,
+        }
+    }
+
     pub(super) const fn is_shared(&self) -> bool {
         matches!(self, Self::Objection { is_shared: true, .. } | Self::Unable { is_shared: true, .. })
     }

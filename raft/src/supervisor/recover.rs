@@ -173,7 +173,8 @@ impl Recoverer {
                 match Box::pin(self.attempt(identity, prepare, show)).await? {
                     Attempt::Recovered => is_recovered = true,
                     Attempt::Refused(refusal) => {
-                        match decide::after_refusal(request, refusal.is_shared(), marker) {
+                        match decide::after_refusal(request, refusal.objection(), refusal.is_shared(), marker)
+                        {
                             AfterRefusal::Exit(refused) => {
                                 self.change_marker(marker, Some(refused)).await?;
                                 return Err(PrepareError::Refused(refusal));

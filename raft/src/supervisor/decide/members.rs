@@ -80,6 +80,7 @@ impl Situation<'_> {
     pub fn removals(&self) -> Vec<Change> {
         let names = self.configuration.nodes.values().map(|member| self.name_of(member));
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
+        let mut heirs = self.heirs();
         let mut changes = Vec::new();
         for name in names {
             let members = self.members_named(&name);
@@ -104,10 +105,14 @@ impl Situation<'_> {
                 is_silent && !is_spared
             };
             let gone: Vec<NodeId> = ids.filter(is_gone).collect();
-            let promoted = successor
-                .or_else(|| gone.iter().find_map(|id| self.renamed_successor(*id)))
-                .filter(|id| !self.configuration.voters.contains(id))
-                .filter(|_| gone.iter().any(|id| self.is_to_vote(*id)));
+            let is_voter = |id: &NodeId| self.configuration.voters.contains(id);
+            let promoted = match successor {
+                _ if !gone.iter().any(|id| self.is_to_vote(*id)) => None,
+                Some(id) if !is_voter(&id) => Some(id),
+                Some(_) if gone.iter().any(is_voter) => heirs.pop_last(),
+                Some(_) => None,
+                None => gone.iter().find_map(|id| self.renamed_successor(*id)).filter(|id| !is_voter(id)),
+            };
             changes.extend(gone.into_iter().map(Change::Remove).chain(promoted.map(Change::Promote)));
         }
         changes
@@ -163,6 +168,32 @@ impl Situation<'_> {
         !self.members_named(name).iter().any(|(id, _)| holds_it(id))
     }
 
+    /// Whether a voter is down while another voter has its name, and without it an even number would vote. Its vote goes to
+    /// an [heir](Self::heirs).
+    fn has_vote_to_inherit(&self) -> bool {
+        let voters = &self.configuration.voters;
+        let has_such_pair = |name: &String| {
+            let ids = self.members_named(name).into_iter().map(|(id, _)| id).filter(|id| voters.contains(id));
+            let (up, down): (Vec<_>, Vec<_>) = ids.partition(|id| self.caught_up.contains(id));
+            !up.is_empty() && !down.is_empty()
+        };
+        !voters.len().is_multiple_of(2) && self.list.keys().any(has_such_pair)
+    }
+
+    /// After a swap of volumes, the new member has the name that has become free, not that of the silent voter. It takes over that
+    /// vote all the same. Of several such learners, the newest does.
+    fn heirs(&self) -> BTreeSet<NodeId> {
+        if self.has_vote_to_inherit() { self.listed_learners().collect() } else { BTreeSet::new() }
+    }
+
+    /// The learners that are alone under a listed name, have caught up, and get no vote by themselves.
+    fn listed_learners(&self) -> impl Iterator<Item = NodeId> {
+        self.list.keys().filter_map(|name| match self.members_named(name)[..] {
+            [(id, _)] if !self.is_to_vote(id) && self.caught_up.contains(&id) => Some(id),
+            _ => None,
+        })
+    }
+
     /// The member that has caught up at the address of `former`, under another name.
     fn renamed_successor(&self, former: NodeId) -> Option<NodeId> {
         let address = &self.configuration.nodes.get(&former)?.address;
@@ -200,22 +231,11 @@ impl Situation<'_> {
         members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
     }
 
-    /// The listed learners that have caught up and get no vote by themselves, if the number of voters is even.
+    /// The [listed learners](Self::listed_learners), if the number of voters is even.
     #[cfg(feature = "node")]
     pub(crate) fn learners_that_would_add_tolerance(&self) -> Vec<NodeId> {
-        let mut learners = Vec::new();
-        if !self.configuration.voters.len().is_multiple_of(2) {
-            return learners;
-        }
-        for name in self.list.keys() {
-            if let [(id, _)] = self.members_named(name)[..]
-                && !self.is_to_vote(id)
-                && self.caught_up.contains(&id)
-            {
-                learners.push(id);
-            }
-        }
-        learners
+        let is_even = self.configuration.voters.len().is_multiple_of(2);
+        if is_even { self.listed_learners().collect() } else { Vec::new() }
     }
 
     /// The listed names and addresses without a member that answers.
@@ -255,9 +275,10 @@ impl Situation<'_> {
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
         // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
         // it would be ready although no member may fail.
-        let is_renamed = self.has_unlisted_voter_at(address) && !crate::mutant!("renamed-votes-beside-dead");
+        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.has_vote_to_inherit())
+            && !crate::mutant!("renamed-votes-beside-dead");
         let promotes_itself = voters.is_empty()
-            && !is_renamed
+            && !succeeds_other_name
             && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
         let context = (self.naming.write)(name);
         let added = Change::AddLearner {
@@ -504,6 +525,23 @@ mod tests {
             text(judge(&renamed("1a 2b 3C 4c?"), &[3], &[], |it| it.removals())),
             "remove 3, promote 4"
         );
+    }
+
+    #[test]
+    fn after_a_swap_of_volumes_the_new_member_takes_over_the_silent_vote_in_one_step() {
+        assert_eq!(admit(&configuration("1a 2b 3b"), &[3], &waiting()), "add 9?");
+        let cases: [(&str, &[u64], &[u64], &str); 5] = [
+            ("1a 2b 3b 4c?", &[3], &[4], ""),
+            ("1a 2b 3b 4c?", &[3], &[], "remove 3, promote 4"),
+            ("1a 2b 3b 4c?", &[], &[], ""),
+            ("1a 2a 3b 4b 5x 6c?", &[2, 4], &[], "remove 2, promote 6, remove 4"),
+            // The operator has promoted the successor of 3, and wants 5 as a learner.
+            ("1a 2b 3b 4b 5c?", &[3], &[], "remove 3"),
+        ];
+        for (members, silent, behind, expected) in cases {
+            let changes = judge(&configuration(members), silent, behind, |it| it.removals());
+            assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
+        }
     }
 
     /// What a leader does that has seen these configurations.

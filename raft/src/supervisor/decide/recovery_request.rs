@@ -3,6 +3,7 @@
 //! In etcd, every start with `--force-new-cluster` throws out all other members, so a flag that is left on breaks the cluster up again at
 //! the next restart. Here a request acts once: a marker says that the last start had it, and a start without it removes the marker.
 
+use super::Objection;
 use super::first_start::DiskState;
 use super::view::is_or_succeeds;
 use crate::core::NodeId;
@@ -144,19 +145,24 @@ pub(crate) enum AfterRefusal {
 ///
 /// - Other members were told to recover too (`is_shared`). If all of them ended, the majority would be gone.
 /// - The request names its cluster. That is meant to stay in a chart.
+///
+/// If another member [has recovered the cluster](Objection::Recovered), one refusal uses the request up. When that member is down for a
+/// moment, a second recovery would lack all its writes.
 pub(crate) fn after_refusal(
     request: RecoveryRequest,
+    objection: Option<&Objection>,
     is_shared: bool,
     marker: Option<RecoveryMarker>,
 ) -> AfterRefusal {
     if is_shared || request != RecoveryRequest::Forced {
         return AfterRefusal::StartAsUsual;
     }
-    let before = match marker {
-        Some(RecoveryMarker::RecoveryRefused { times }) => times,
-        _ => 0,
+    let times = match (objection, marker) {
+        (Some(Objection::Recovered { .. }), _) if !mutant!("recovers-a-second-time") => REFUSALS_MAX,
+        (_, Some(RecoveryMarker::RecoveryRefused { times })) => times + 1,
+        _ => 1,
     };
-    AfterRefusal::Exit(RecoveryMarker::RecoveryRefused { times: before + 1 })
+    AfterRefusal::Exit(RecoveryMarker::RecoveryRefused { times })
 }
 
 #[cfg(test)]
@@ -217,14 +223,19 @@ mod tests {
     #[test]
     fn a_request_that_is_left_on_is_tried_a_few_times_at_most() {
         use RecoveryRequest::{Forced, Of};
-        for (request, is_shared, expected) in
-            [(Forced, false, 3), (Forced, true, 1), (Of(7), false, 1), (Of(8), false, 0)]
-        {
+        let recovered = Objection::Recovered { member: NodeId(2), address: String::new() };
+        for (request, objection, is_shared, expected) in [
+            (Forced, &Objection::Called, false, 3),
+            (Forced, &Objection::Called, true, 1),
+            (Forced, &recovered, false, 1),
+            (Of(7), &Objection::Called, false, 1),
+            (Of(8), &Objection::Called, false, 0),
+        ] {
             let mut marker = None;
             let mut attempts = 0;
             while attempts < 9 && judge_request(request, Some(7), marker) == Verdict::Attempt {
                 attempts += 1;
-                marker = Some(match after_refusal(request, is_shared, marker) {
+                marker = Some(match after_refusal(request, Some(objection), is_shared, marker) {
                     AfterRefusal::Exit(marker) => marker,
                     AfterRefusal::StartAsUsual => RecoveryMarker::Seen(request),
                 });

@@ -368,7 +368,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// A member moves to the pod of one that is down, with or without its name. The list may say so, and give the other one the free address.
-    /// Then both return.
+    /// Then both return, or an empty member takes the free name.
     async fn take_address(&mut self) -> Result<(), Failure> {
         let (order, before) = (self.shuffled(), self.voters_of_first_pod());
         let (from_pod, to_pod) = (order[0], order[1]);
@@ -387,6 +387,10 @@ impl<S: Service> Operator<'_, S> {
         }
         self.pods.start(to_pod);
         self.pass(2 * PATIENCE_NS).await?;
+        if !keeps_name && Random::stream(self.context.seed, "a displaced volume is lost").chance(500) {
+            self.start_all();
+            return Ok(());
+        }
 
         let moved_volume = self.pods.swap_volume(to_pod, Some(stopped_volume));
         self.pods.swap_volume(from_pod, Some(moved_volume));

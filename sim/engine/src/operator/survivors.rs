@@ -4,6 +4,7 @@ use raft::supervisor::decide::Bootstrap;
 
 use super::pods::PODS;
 use super::{Operator, PATIENCE_NS, Service};
+use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 
@@ -11,6 +12,7 @@ use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 const SURVIVOR_AHEAD: &str = "recover that member instead";
 /// The library gives only the reason.
 const SURVIVOR_AHEAD_IN_LIBRARY: &str = "runs and has a more up-to-date log";
+const RECOVERED_ALREADY: &str = "has recovered this cluster already";
 
 impl<S: Service> Operator<'_, S> {
     pub(super) async fn force_stale(&mut self) -> Result<(), Failure> {
@@ -42,10 +44,38 @@ impl<S: Service> Operator<'_, S> {
         }
 
         self.stop_all();
+        self.recover(&[ahead])?;
+        if Random::stream(self.context.seed, "a flag that stays on after a recovery").chance(500) {
+            self.force_beside_recovered(stale, ahead).await?;
+        }
         self.pods.configure(stale, |it| it.is_forced = false);
         self.wipe(&[stale]);
-        self.recover(&[ahead])?;
         self.start_all();
+        Ok(())
+    }
+
+    /// A forced member meets the recovered one, and is refused. That one is down at its next start.
+    async fn force_beside_recovered(&self, forced: usize, recovered: usize) -> Result<(), Failure> {
+        let cluster = self.pods.cluster(forced);
+        // A start without the flag makes it count again.
+        self.pods.configure(forced, |it| it.is_forced = false);
+        self.pods.start(forced);
+        self.pass(3 * SECOND).await?;
+        self.pods.stop(forced);
+        self.pods.configure(forced, |it| it.is_forced = true);
+
+        self.pods.allow_exit(RECOVERED_ALREADY);
+        self.pods.start(recovered);
+        self.wait_for_leader(&[recovered]).await?;
+        self.pods.start(forced);
+        let is_refused = || self.pods.last_exit(forced).is_some_and(|it| it.contains(RECOVERED_ALREADY));
+        self.wait("a forced member decides", is_refused).await?;
+        self.pods.stop(recovered);
+        self.pass(PATIENCE_NS).await?;
+        if self.pods.cluster(forced) != cluster {
+            let text = format!("p{forced} has recovered, although it has met the recovered p{recovered}");
+            return Err(Failure::new("no member recovers beside a better survivor", text));
+        }
         Ok(())
     }
 
