@@ -16,8 +16,8 @@ use rustix::fs::{Access, AtFlags, CWD, Dir, Mode, OFlags, accessat, open, openat
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
-use crate::commands::local::quoted;
 use crate::failure::Failure;
+use crate::output::terminal::quoted;
 
 const ROOT: u32 = 0;
 const GROUP_MAY_WRITE: u32 = 0o020;

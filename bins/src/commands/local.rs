@@ -22,6 +22,7 @@ use crate::cli::{GlobalArgs, LocalArgs, SourceArgs};
 use crate::commands::answers::{ask, leader};
 use crate::config::LogFormat;
 use crate::failure::Failure;
+use crate::output::terminal::quoted;
 
 const NODES: u16 = 3;
 /// How often the nodes are asked for their status.
@@ -185,15 +186,6 @@ fn last_log_line(config: &Path) -> String {
     let log = String::from_utf8_lossy(&log);
     let last = log.lines().last().unwrap_or_default();
     last.trim_start_matches("raftkv: ").to_owned()
-}
-
-/// Quotes a word for the shell, if necessary.
-pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "/._-+,:=@%".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
 }
 
 /// Waits for the next node that exits; forever if none runs.

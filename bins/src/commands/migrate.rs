@@ -15,11 +15,11 @@ use raft::disk::{RealDisk, SharedDisk};
 use serde_json::json;
 
 use super::adopt::{self, access};
-use super::local::quoted;
 use super::snapshot::restore_mark::RestoreMark;
 use crate::cli::{MigrateArgs, RestoredMembers, SourceArgs, load_members_of_etcd, store_members_of_etcd};
 use crate::etcd_settings::{EtcdSettings, Origin, as_served};
 use crate::failure::Failure;
+use crate::output::terminal::quoted;
 use crate::output::{print, print_json};
 use crate::owner::ForOwner;
 

@@ -90,6 +90,15 @@ pub(crate) fn password(user: &str, stdin_has_data: bool) -> io::Result<String> {
     Ok(line.trim_start_matches(kv::text::BYTE_ORDER_MARK).trim_end_matches('\r').to_owned())
 }
 
+/// Quotes a word for the shell, if necessary.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+,:=@%".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', "'\\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::plan::Plan;
 use super::{SETTINGS_FILE, write as write_file};
-use crate::commands::local::quoted;
 use crate::config::{read_text, units};
 use crate::etcd_settings::{EtcdSettings, Flags, Manifest, Origin, Unit, as_arguments, flags_in_file};
 use crate::failure::Failure;
+use crate::output::terminal::quoted;
 
 /// Returns the steps. Each is a sentence, followed by its commands.
 pub(super) fn write(etcd: &EtcdSettings, plan: &Plan, out: &Path) -> Result<Vec<String>, Failure> {

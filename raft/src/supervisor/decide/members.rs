@@ -80,7 +80,7 @@ impl Situation<'_> {
     pub fn removals(&self) -> Vec<Change> {
         let names = self.configuration.nodes.values().map(|member| self.name_of(member));
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
-        let mut heirs = self.heirs();
+        let mut heir = self.heir();
         let mut changes = Vec::new();
         for name in names {
             let members = self.members_named(&name);
@@ -109,7 +109,7 @@ impl Situation<'_> {
             let promoted = match successor {
                 _ if !gone.iter().any(|id| self.is_to_vote(*id)) => None,
                 Some(id) if !is_voter(&id) => Some(id),
-                Some(_) if gone.iter().any(is_voter) => heirs.pop_last(),
+                Some(_) if gone.iter().any(is_voter) => heir.take(),
                 Some(_) => None,
                 None => gone.iter().find_map(|id| self.renamed_successor(*id)).filter(|id| !is_voter(id)),
             };
@@ -168,22 +168,31 @@ impl Situation<'_> {
         !self.members_named(name).iter().any(|(id, _)| holds_it(id))
     }
 
-    /// Whether a voter is down while another voter has its name, and without it an even number would vote. Its vote goes to
-    /// an [heir](Self::heirs).
+    /// Whether a voter is down or behind while another voter has its name, and without it an even number would vote. Its vote goes to
+    /// an [heir](Self::heir).
     fn has_vote_to_inherit(&self) -> bool {
         let voters = &self.configuration.voters;
         let has_such_pair = |name: &String| {
             let ids = self.members_named(name).into_iter().map(|(id, _)| id).filter(|id| voters.contains(id));
-            let (up, down): (Vec<_>, Vec<_>) = ids.partition(|id| self.caught_up.contains(id));
-            !up.is_empty() && !down.is_empty()
+            let (caught_up, others): (Vec<_>, Vec<_>) = ids.partition(|id| self.caught_up.contains(id));
+            !caught_up.is_empty() && !others.is_empty()
         };
         !voters.len().is_multiple_of(2) && self.list.keys().any(has_such_pair)
     }
 
+    /// Whether the member that is admitted next will be the [heir](Self::heir). With several free names, the cluster grows, and all but
+    /// the last get votes of their own.
+    fn awaits_heir(&self) -> bool {
+        self.has_vote_to_inherit() && self.list.keys().filter(|name| self.is_free(name)).count() == 1
+    }
+
     /// After a swap of volumes, the new member has the name that has become free, not that of the silent voter. It takes over that
-    /// vote all the same. Of several such learners, the newest does.
-    fn heirs(&self) -> BTreeSet<NodeId> {
-        if self.has_vote_to_inherit() { self.listed_learners().collect() } else { BTreeSet::new() }
+    /// vote all the same. A learner that is older than a voter is kept on purpose, and a renamed one has a predecessor of its own.
+    fn heir(&self) -> Option<NodeId> {
+        let newest = self.listed_learners().max()?;
+        let is_new = self.configuration.voters.iter().all(|voter| *voter < newest);
+        let is_renamed = self.has_unlisted_voter_at(&self.configuration.nodes.get(&newest)?.address);
+        (self.has_vote_to_inherit() && is_new && !is_renamed).then_some(newest)
     }
 
     /// The learners that are alone under a listed name, have caught up, and get no vote by themselves.
@@ -275,7 +284,7 @@ impl Situation<'_> {
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
         // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
         // it would be ready although no member may fail.
-        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.has_vote_to_inherit())
+        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.awaits_heir())
             && !crate::mutant!("renamed-votes-beside-dead");
         let promotes_itself = voters.is_empty()
             && !succeeds_other_name
@@ -530,12 +539,17 @@ mod tests {
     #[test]
     fn after_a_swap_of_volumes_the_new_member_takes_over_the_silent_vote_in_one_step() {
         assert_eq!(admit(&configuration("1a 2b 3b"), &[3], &waiting()), "add 9?");
+        assert_eq!(
+            admit(&configuration("1a 2a 3a"), &[3], &waiting()),
+            "add 9+, add 9+",
+            "two names are free"
+        );
         let cases: [(&str, &[u64], &[u64], &str); 5] = [
             ("1a 2b 3b 4c?", &[3], &[4], ""),
             ("1a 2b 3b 4c?", &[3], &[], "remove 3, promote 4"),
             ("1a 2b 3b 4c?", &[], &[], ""),
-            ("1a 2a 3b 4b 5x 6c?", &[2, 4], &[], "remove 2, promote 6, remove 4"),
-            // The operator has promoted the successor of 3, and wants 5 as a learner.
+            // The operator has promoted a successor by hand, and wants c as a learner.
+            ("1a 2b 3c? 4b", &[2], &[], "remove 2"),
             ("1a 2b 3b 4b 5c?", &[3], &[], "remove 3"),
         ];
         for (members, silent, behind, expected) in cases {
