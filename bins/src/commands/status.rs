@@ -44,14 +44,15 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let following =
         switch::newest_report(&answering, global).await.filter(|report| !report.summary.is_empty());
     let fronts = if following.is_some() { fronts::reports(&answering, global).await } else { Vec::new() };
+    let elsewhere: Vec<String> = others.iter().flat_map(|other| other.endpoints.clone()).collect();
+    let without_row = silent_without_row(answers, members, &elsewhere);
     if global.json {
         let mut all = json(answers, &releases, &conditions, &health, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
-        all["other_clusters_at"] = others.iter().flat_map(|other| other.endpoints.clone()).collect();
+        all["other_clusters_at"] = elsewhere.into();
         all["other_clusters"] = others.iter().map(Side::json).collect();
         all["not_started"] = not_started(answers, members).map(|member| json_id(member.id.0)).collect();
-        all["silent_without_row"] =
-            silent_without_row(answers, members).iter().map(|member| json_id(member.id.0)).collect();
+        all["silent_without_row"] = without_row.iter().map(|member| json_id(member.id.0)).collect();
         all["following"] = following.as_ref().map(switch::json).into();
         all["fronts"] = fronts::json(&fronts);
         print_json(&all)?;
@@ -61,7 +62,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             let line = format!("member {} was added at {peer}, but has not started there", id.0);
             print(terminal::message(&line).as_bytes())?;
         }
-        for Member { id, client, .. } in silent_without_row(answers, members) {
+        for Member { id, client, .. } in &without_row {
             let line = format!("member {} does not answer: another node is at its address {client}", id.0);
             print(terminal::message(&line).as_bytes())?;
         }
@@ -80,8 +81,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             print(no_leader(answers, members, global).await.as_bytes())?;
         }
     }
-    let all_answer =
-        answers.iter().all(|answer| answer.report.is_ok()) && silent_without_row(answers, members).is_empty();
+    let all_answer = answers.iter().all(|answer| answer.report.is_ok()) && without_row.is_empty();
     let has_leader = leader(answers).is_some_and(|leader| !condition::is_behind(&conditions, leader.id));
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
@@ -119,12 +119,19 @@ fn not_started<'a>(answers: &'a [Answer], members: &'a [Member]) -> impl Iterato
 }
 
 /// The members that do not answer the leader, and have no row because their address for clients leads to another node.
-fn silent_without_row<'a>(answers: &[Answer], members: &'a [Member]) -> Vec<&'a Member> {
+/// Nodes of other clusters answer at the endpoints in `elsewhere`.
+fn silent_without_row<'a>(
+    answers: &[Answer],
+    members: &'a [Member],
+    elsewhere: &[String],
+) -> Vec<&'a Member> {
     let Some(leader) = leader(answers) else { return Vec::new() };
     let is_silent = |member: &Member| leader.peers.iter().any(|peer| peer.id == member.id.0 && !peer.answers);
     let has_row = |member: &Member| answers.iter().any(|answer| id(answer) == member.id);
-    let is_address_taken =
-        |member: &Member| answers.iter().any(|it| it.endpoint == member.client && it.report.is_ok());
+    let is_address_taken = |member: &Member| {
+        elsewhere.contains(&member.client)
+            || answers.iter().any(|it| it.endpoint == member.client && it.report.is_ok())
+    };
     members.iter().filter(|it| is_silent(it) && !has_row(it) && is_address_taken(it)).collect()
 }
 
@@ -529,7 +536,10 @@ mod tests {
             role: kv::wire::MemberRole::Voter,
             leader: false,
         });
-        assert_eq!(silent_without_row(&answers, &members), [&members[1]]);
+        assert_eq!(silent_without_row(&answers, &members, &[]), [&members[1]]);
+        let members = [Member { client: "h:9".into(), ..members[1].clone() }];
+        assert!(silent_without_row(&answers, &members, &[]).is_empty());
+        assert_eq!(silent_without_row(&answers, &members, &["h:9".into()]), [&members[0]]);
     }
 
     #[test]

@@ -152,11 +152,12 @@ impl Situation<'_> {
     /// Whether a silent member and its successor of the same name both vote, while another listed name [is free](Self::is_free).
     ///
     /// The successor may have left that name, because its volume is mounted in the other's place. The silent one may yet start under the
-    /// free name, so the cluster must not shrink.
+    /// free name, so the cluster must not shrink. An even number of voters may: it tolerates no more failures than one voter less.
     fn may_have_swapped_volumes(&self, silent: NodeId, successor: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)
             && voters.contains(&successor)
+            && !voters.len().is_multiple_of(2)
             && self.list.keys().any(|name| self.is_free(name))
             && !crate::mutant!("moved-voter-succeeds")
             && !crate::mutant!("heal-trusts-names")
@@ -544,7 +545,10 @@ mod tests {
             "add 9+, add 9+",
             "two names are free"
         );
-        let cases: [(&str, &[u64], &[u64], &str); 5] = [
+        let cases: [(&str, &[u64], &[u64], &str); 7] = [
+            // Two names were free, and only one gets a member.
+            ("1a 2a 3a 4b+", &[3], &[], ""),
+            ("1a 2a 3a 4b", &[3], &[], "remove 3"),
             ("1a 2b 3b 4c?", &[3], &[4], ""),
             ("1a 2b 3b 4c?", &[3], &[], "remove 3, promote 4"),
             ("1a 2b 3b 4c?", &[], &[], ""),
