@@ -18,11 +18,18 @@ jobs:
         with:
           # The earlier releases are built from the history.
           fetch-depth: 0
-      - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --component clippy,rustfmt && rustup default 1.100.1
       - uses: actions/setup-go@v5
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: bins/tests/**/go.sum
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "25"
       # `cargo xtask` installs the linters, helm and kube-apiserver with it. The runner has a browser.
       - uses: mamba-org/setup-micromamba@v2
       # The tests of full disks mount file systems in a user namespace.
@@ -41,7 +48,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95.0 && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 && rustup default 1.100.1
       - run: bins/packaging/release
       - uses: actions/upload-artifact@v4
         with:

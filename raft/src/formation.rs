@@ -281,7 +281,7 @@ pub(crate) async fn share_record(
 ) -> Infallible {
     let creator = identity.cluster.as_ref().and_then(|record| record.members.keys().next());
     if identity.log_created || creator != Some(&identity.member) {
-        return std::future::pending().await;
+        std::future::pending::<Infallible>().await;
     }
     let context = config.context(identity.member);
     let handshakes = IncomingHandshakes::new(config.clock, identity.clone(), context, &config.options);

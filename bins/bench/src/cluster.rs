@@ -394,7 +394,7 @@ async fn wait(nodes: Vec<Child>) -> Result<(), Failure> {
 /// A client and a peer address for each node.
 fn free_addresses(nodes: usize) -> Result<Vec<(String, String)>, Failure> {
     let address = |port: &u16| format!("127.0.0.1:{port}");
-    Ok(free_ports(2 * nodes)?.chunks_exact(2).map(|pair| (address(&pair[0]), address(&pair[1]))).collect())
+    Ok(free_ports(2 * nodes)?.as_chunks().0.iter().map(|[a, b]| (address(a), address(b))).collect())
 }
 
 fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {

@@ -208,7 +208,7 @@ impl TokenIssuer for Verifier {
         let log = |refusal: &Refusal| {
             let is_due =
                 |last: i64| ((now.as_second() - last).abs() >= LOG_INTERVAL_SECONDS).then(|| now.as_second());
-            if self.logged_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
+            if self.logged_at.try_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
                 tracing::warn!("refused a token of an outside issuer: {refusal}");
             }
         };

@@ -91,7 +91,7 @@ impl RootPassword {
 /// Lets clients in as soon as this member's own state has authentication enabled. After a restart, that needs no majority.
 pub(super) async fn run(root: Option<&RootPassword>, node: &Node) -> Infallible {
     let server = root.and_then(|root| root.server.lock().unwrap_or_else(PoisonError::into_inner).take());
-    let Some((root, Server { api, is_open })) = root.zip(server) else { return std::future::pending().await };
+    let Some((root, Server { api, is_open })) = root.zip(server) else { std::future::pending().await };
     let is_enabled = async {
         while !node.reader().auth().is_enabled() {
             clock::sleep(&RealClock, PAUSE_LOOK).await;

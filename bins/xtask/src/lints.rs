@@ -31,32 +31,31 @@ pub(crate) fn fix() -> Result {
 pub(crate) fn scripts() -> Result {
     const PROGRAMS: &str = "bins/performance/run sim/line-coverage";
     let bin = tools::linters()?;
-    let prefix = bin.parent().expect("bin has a parent");
+    let modules = tools::node_modules()?;
     let lint = |line: &str, files: &str| {
         let mut linter = command(line);
-        linter.args(files.split_whitespace()).path_from(&bin).env("CONDA_PREFIX", prefix);
-        linter.env("NODE_PATH", prefix.join("lib/node_modules/eslint/node_modules")).run()
+        linter.args(files.split_whitespace()).path_from(&bin).env("NODE_PATH", &modules).run()
     };
     let shebang = "^#!/(usr/bin/env bash|bin/sh)$";
     lint("shellcheck", &command("git grep -lE").args([shebang, "--", ".", ":!*.rs", ":!*.md"]).read()?)?;
     lint("ruff check --no-cache", &command(&format!("git ls-files *.py {PROGRAMS}")).read()?)?;
-    lint("mypy --disallow-untyped-defs --scripts-are-modules --cache-dir target/tools/mypy", PROGRAMS)?;
-    lint("mypy --cache-dir target/tools/mypy", ".ci/api.py")?;
+    let mypy = "mypy --python-version 3.15 --cache-dir target/tools/mypy";
+    lint(&format!("{mypy} --disallow-untyped-defs --scripts-are-modules"), PROGRAMS)?;
+    lint(mypy, ".ci/api.py")?;
     let page = command("git ls-files kv/etcd/src/monitoring/ui/page/*.js").read()?;
-    lint("eslint --config .ci/eslint.config.cjs --max-warnings 0", &page)?;
-    let tsc = "tsc --allowJs --checkJs --strict --noEmit --target es2022 --module es2022";
-    lint(&format!("{tsc} --lib es2022,dom,dom.iterable"), &page)
+    lint(
+        "target/tools/javascript/node_modules/.bin/eslint --config .ci/eslint.config.cjs --max-warnings 0",
+        &page,
+    )?;
+    let tsc = "target/tools/javascript/node_modules/.bin/tsc --allowJs --checkJs --strict --noEmit";
+    lint(&format!("{tsc} --target es2022 --module es2022 --lib es2022,dom,dom.iterable"), &page)
 }
 
-/// It needs no C compiler, and runs nothing. Without the target's standard library, it takes a toolchain from conda-forge.
+/// It needs no C compiler, and runs nothing.
 pub(crate) fn macos() -> Result {
     const TARGET: &str = "aarch64-apple-darwin";
-    // conda-forge has no library for this target in 1.95.
-    const VERSION: &str = "1.96.0";
-    let mut check = command("cargo check --locked --target-dir target/macos -p raftkv-raft --target");
     if !Path::new(command("rustc --print target-libdir --target").arg(TARGET).read()?.trim()).is_dir() {
-        let toolchain = tools::conda("macos", &format!("rust={VERSION} rust-std-{TARGET}={VERSION}"));
-        check.path_from(&toolchain.map_err(|error| format!("{error}; or run `rustup target add {TARGET}`"))?);
+        command("rustup target add").arg(TARGET).run()?;
     }
-    check.arg(TARGET).run()
+    command("cargo check --locked --target-dir target/macos -p raftkv-raft --target").arg(TARGET).run()
 }

@@ -1,4 +1,4 @@
-//! Finds or installs the programs that the steps need. Those from conda-forge go to `target/tools`.
+//! Finds or installs the programs that the steps need. Those from conda-forge and npm go to `target/tools`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ pub(crate) fn install_all() -> Result {
         python(),
         maven(),
         iproute(),
-        linters().map(drop),
+        node_modules().map(drop),
         kubernetes().map(drop),
         etcd().map(drop),
         go_modules(),
@@ -48,9 +48,19 @@ pub(crate) fn packaging() -> Result {
     debian("systemd-analyze", "systemd")
 }
 
-/// The directory with the linters for shell, Python and JavaScript.
+/// The directory with Node.js, and the linters for shell and Python.
 pub(crate) fn linters() -> Result<PathBuf> {
-    conda("linters", "shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 nodejs=24.16.0 eslint=9.39.2 typescript=5.9.3")
+    conda("linters", "shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 nodejs=26.10.0")
+}
+
+/// The `node_modules` with the linter and the type checker for JavaScript.
+pub(crate) fn node_modules() -> Result<PathBuf> {
+    let (node, prefix) = (linters()?, root().join("target/tools/javascript"));
+    let _lock = lock()?;
+    let mut install = command("npm install --loglevel error --no-audit --no-fund --ignore-scripts --prefix");
+    install.arg(&prefix).args(["eslint@10.17.0", "@eslint/js@10.0.1", "typescript@7.1.2"]);
+    install.path_from(&node).run()?;
+    Ok(prefix.join("node_modules"))
 }
 
 /// The directory with `helm`, `kube-apiserver` and `kubeadm`.
@@ -74,6 +84,7 @@ fn go_modules() -> Result {
 
 /// A command that finds `go` and `gofmt`. Go downloads the modules by itself.
 pub(crate) fn go(line: &str) -> Result<Command> {
+    // An older Go fetches the release that `go.mod` asks for.
     let dir = find("go").map_or_else(|| conda("go", "go-nocgo=1.26.3"), Ok)?;
     let mut command = command(line);
     command.path_from(&dir).env("CGO_ENABLED", "0");

@@ -71,7 +71,7 @@ fn a_token_belongs_to_one_cluster_once_its_version_is_raised() {
     assert_eq!((accepts(&old), accepts(&new)), ([true, false, false], [true, true, false]));
     // Members of the release before check exactly this.
     let (claims, signature) = old.split_at(old.len() - 32);
-    let signer = <hmac::Hmac<sha2::Sha256> as hmac::Mac>::new_from_slice(b"secret").unwrap();
+    let signer = <hmac::Hmac<sha2::Sha256> as hmac::KeyInit>::new_from_slice(b"secret").unwrap();
     assert!(hmac::Mac::verify_slice(hmac::Mac::chain_update(signer, claims), signature).is_ok());
 }
 

@@ -8,7 +8,7 @@
 //! signature also covers the cluster's id, which is drawn when the cluster forms.
 
 use bytes::Bytes;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 

@@ -176,7 +176,7 @@ pub(crate) fn read(
     if let Some(error) = run.blanked.take() {
         return Err(error.into());
     }
-    Ok(Some(result).filter(|_| run.ranges_bytes <= ranges_bytes_max))
+    Ok((run.ranges_bytes <= ranges_bytes_max).then_some(result))
 }
 
 /// Refuses a lease that does not exist.

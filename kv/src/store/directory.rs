@@ -442,7 +442,7 @@ fn parse(bytes: &[u8], supported: ClusterVersion) -> Result<Current, Unusable> {
         version if (ClusterVersion::V3..=supported).contains(&version) => version,
         _ => return Err(Unusable::UnknownFormat(format)),
     };
-    let mut numbers = rest.chunks_exact(8).filter_map(|n| n.try_into().ok().map(u64::from_le_bytes));
+    let mut numbers = rest.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     match (numbers.next(), numbers.next(), numbers.next(), numbers.next()) {
         (Some(number), Some(term), Some(index), None) => {
             Ok(Current { number, durable: LogId { term: Term(term), index: Index(index) }, version })

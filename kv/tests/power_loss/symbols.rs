@@ -74,7 +74,7 @@ extern "C" fn openat64(dir: c_int, name: *const c_char, flags: c_int, mode: c_ui
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn close(fd: c_int) -> c_int {
+unsafe extern "C" fn close(fd: c_int) -> c_int {
     recorder::close(fd, || {
         // SAFETY: the caller owns the descriptor.
         unsafe { rustix::io::close(fd) };
@@ -88,7 +88,7 @@ fn bytes<'a>(data: *const c_void, length: usize) -> &'a [u8] {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn write(fd: c_int, data: *const c_void, length: usize) -> isize {
+unsafe extern "C" fn write(fd: c_int, data: *const c_void, length: usize) -> isize {
     let data = bytes(data, length);
     let offset = || rustix::fs::tell(borrowed(fd)).unwrap_or(0);
     to_c(recorder::write(fd, data, offset, || rustix::io::write(borrowed(fd), data)).map(|n| n as isize))

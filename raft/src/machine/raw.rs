@@ -45,7 +45,6 @@ pub struct RawNode {
 
 impl RawNode {
     /// Starts a member.
-    #[must_use]
     pub fn start(known: Known, mut parts: Parts) -> BoxFuture<'static, Result<Self, HealingError>> {
         parts.environment.blocking = Arc::new(crate::blocking::LargeStacks(parts.environment.blocking));
         Box::pin(async move {

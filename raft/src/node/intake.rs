@@ -251,16 +251,14 @@ impl<S: StateMachine> EventLoop<S> {
         }
         let applied = self.storage.applied().index;
         let fitting_bytes = self.storage.fitting_entry_bytes();
-        let is_unmeasured;
-        let is_due;
-        if self.raft.configuration().is_voter(self.options.core.id) {
-            is_unmeasured = self.voter_space.update(&self.raft, applied, fitting_bytes);
-            is_due = self.voter_space.is_measurement_due(applied);
+        let (is_unmeasured, is_due) = if self.raft.configuration().is_voter(self.options.core.id) {
+            let is_unmeasured = self.voter_space.update(&self.raft, applied, fitting_bytes);
+            (is_unmeasured, self.voter_space.is_measurement_due(applied))
         } else {
             // A promotion is not taken back, so a learner keeps a margin.
-            is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
-            is_due = self.learner_space.is_measurement_due(applied);
-        }
+            let is_unmeasured = self.learner_space.update(&self.raft, fitting_bytes / 2);
+            (is_unmeasured, self.learner_space.is_measurement_due(applied))
+        };
         if is_unmeasured && is_due {
             self.storage.measure_soon();
         }

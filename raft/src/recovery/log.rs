@@ -56,7 +56,6 @@ impl<'a> Log<'a> {
     }
 
     /// Reads the entries in a range, about `bytes_max` at a time.
-    #[must_use]
     pub fn batches(
         self,
         after: Index,

@@ -349,7 +349,7 @@ fn a_file_that_cannot_be_read_is_replaced_by_one_of_the_same_entry() {
         damage(file.path());
         assert!(read(&snapshots).is_err());
         assert!(file.is_damaged() && snapshots.is_damaged() && snapshots.newest().is_none());
-        let held = Some(file).filter(|_| next == 10);
+        let held = (next == 10).then_some(file);
 
         let new = write(&snapshots, next, &state(5_000));
         // The reader that found the damage may come late.

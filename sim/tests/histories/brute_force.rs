@@ -91,7 +91,10 @@ fn chaos(random: &mut Random) -> History {
     const TEXTS: [&str; 5] = ["a", "b", "", "ab", "aa"];
     let (operations, texts) = (1 + below(random, 6), 1 + below(random, TEXTS.len()));
     let text = |random: &mut Random| TEXTS[below(random, texts)];
-    let value = |random: &mut Random| Some(text(random)).filter(|_| random.chance(800));
+    let value = |random: &mut Random| {
+        let value = text(random);
+        random.chance(800).then_some(value)
+    };
     let mut history = History::default();
     let (mut open, mut called): (Vec<u64>, usize) = (Vec::new(), 0);
     let kinds = 1 + below(random, 5);

@@ -187,7 +187,7 @@ fn an_unrepairable_log_is_not_changed() {
 fn the_longest_lease_survives_damage() {
     use raft::core::{Configuration, Lease, NodeId};
     let leased = |index, lease_ms| {
-        let lease = Some(Lease { duration_ms: lease_ms, drift_ppm: 0 }).filter(|_| lease_ms > 0);
+        let lease = (lease_ms > 0).then_some(Lease { duration_ms: lease_ms, drift_ppm: 0 });
         let configuration = Configuration { lease, ..Configuration::of_voters([NodeId(1)]) };
         Entry { term: Term(1), index: Index(index), payload: Payload::Configuration(configuration) }
     };

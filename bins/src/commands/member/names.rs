@@ -42,7 +42,7 @@ impl Names {
     }
 
     fn etcd_id(&self, id: NodeId) -> Option<u64> {
-        Some(etcd::member_id_in(self.cluster?, id.0)).filter(|_| self.by_id.contains_key(&id))
+        self.by_id.contains_key(&id).then_some(etcd::member_id_in(self.cluster?, id.0))
     }
 
     /// As etcdctl prints it.

@@ -75,7 +75,7 @@ pub(super) async fn start(
         front: Arc::clone(&front),
         target: target.to_owned(),
         addresses,
-        secure: Some(secure).filter(|_| scheme == Scheme::Https),
+        secure: (scheme == Scheme::Https).then_some(secure),
         config: config.clone(),
         jwt: args.etcd.jwt_options().cloned().unwrap_or_default(),
     });

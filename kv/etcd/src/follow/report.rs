@@ -117,7 +117,7 @@ impl Follower {
         let mut report = FollowReport { has_source: true, ..of_state(&view) };
         if super::copies(&view) || super::mirrors(&view) {
             report.contact = notes.contact.map(|(revision, at)| {
-                let mirrored = Some(revision.max(*self.mirrored.borrow())).filter(|_| super::mirrors(&view));
+                let mirrored = super::mirrors(&view).then(|| revision.max(*self.mirrored.borrow()));
                 let lag = mirrored
                     .map_or(revision.saturating_sub(view.revision), |it| view.revision.saturating_sub(it));
                 let revision = mirrored.unwrap_or(revision);

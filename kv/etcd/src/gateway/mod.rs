@@ -188,6 +188,7 @@ impl Gateway {
     }
 
     /// Answers a request with the services of its connection, or returns it if its path is not one of the API.
+    #[expect(clippy::result_large_err, reason = "the request only passes on to the next handler")]
     pub(crate) async fn answer(
         &self,
         router: &Router,

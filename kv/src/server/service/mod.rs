@@ -273,7 +273,6 @@ impl Api {
     }
 
     /// Completes after a while, by the server's clock.
-    #[must_use]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let clock = &self.service.local.clock;
         clock.sleep_until(clock.now() + duration)

@@ -56,7 +56,7 @@ impl RangePages {
         let read = self.api.read(&self.reader, self.range.clone(), self.page.clone(), &mut meter).await;
         let found = read.map_err(|failure| self.api.read_error(failure))?;
         let (pairs, limit) = (found.kvs.len() as u64, self.range.limit);
-        self.range.revision = Some(found.revision).filter(|_| !raft::mutant!("stream-unpinned"));
+        self.range.revision = (!raft::mutant!("stream-unpinned")).then_some(found.revision);
         self.range.limit = limit.saturating_sub(pairs);
         self.page.after = found.kvs.last().map(|pair| pair.key.clone());
         let rest = (found.more && pairs != limit).then_some(self);

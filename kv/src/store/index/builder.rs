@@ -124,12 +124,12 @@ impl IndexBuilder {
             }
             if page.is_full() {
                 let (low, full) = std::mem::replace(&mut page, PageBuilder::new(key)).finish();
-                pages.pages.insert(LowKey::from_slice(&low), full);
+                pages.pages.insert(LowKey::from(&low[..]), full);
             }
             page.push(key, &entry);
         }
         let (low, last) = page.finish();
-        pages.pages.insert(LowKey::from_slice(&low), last);
+        pages.pages.insert(LowKey::from(&low[..]), last);
         drop(pages);
         (index, dropped)
     }

@@ -91,7 +91,7 @@ pub(crate) struct Index {
 }
 
 /// The low key of a page. Most are stored in the nodes of the tree, so that a search reads little other memory.
-type LowKey = SmallVec<[u8; 32]>;
+type LowKey = SmallVec<u8, 32>;
 
 struct Pages {
     /// By low key. The first page's low key is empty.
@@ -153,7 +153,7 @@ impl Pages {
             }
         }
         if let Some((low, second)) = page.split(low) {
-            self.pages.insert(LowKey::from_slice(&low), second);
+            self.pages.insert(LowKey::from(&low[..]), second);
         }
         if !older.is_empty() {
             self.history.entry(key.into()).or_default().extend(older.into_iter().rev());

@@ -142,7 +142,7 @@ impl SavedPages {
             match kind {
                 PAGE => self
                     .pages
-                    .push((LowKey::from_slice(key), Page::new(varint::take_bytes(bytes)?.to_vec(), count))),
+                    .push((LowKey::from(key), Page::new(varint::take_bytes(bytes)?.to_vec(), count))),
                 HISTORY => {
                     let history = self.history.entry(key.into()).or_default();
                     history.reserve(count.min(bytes.len()));

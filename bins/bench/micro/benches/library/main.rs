@@ -222,7 +222,7 @@ fn local_members() -> BTreeMap<NodeId, Member> {
 }
 
 fn take_one(left: &AtomicU64) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+    left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
 /// Measures `run`, which gets the number of clients and of proposals.

@@ -42,7 +42,7 @@ pub(crate) async fn front_reports(api: &Api) -> Vec<FrontReport> {
 impl Follower {
     /// Tells the front each turn that this member applies.
     pub(in crate::follow) async fn inform_front(&self) -> Infallible {
-        let Some(front) = &self.setup.front else { return std::future::pending().await };
+        let Some(front) = &self.setup.front else { std::future::pending().await };
         let mut view = self.api.follow().until(|_| true).await;
         loop {
             let applied = self.applied(&view);
@@ -64,7 +64,7 @@ impl Follower {
     /// promotion, so it looks for the mark of one.
     async fn keep_clearance(&self, front: &Front, applied: Applied) -> Infallible {
         if !applied.source_takes_writes {
-            return std::future::pending().await;
+            std::future::pending::<Infallible>().await;
         }
         let is_cleared = || front.gate().clearance == Clearance::ByCluster;
         loop {
