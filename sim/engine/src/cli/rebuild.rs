@@ -27,16 +27,11 @@ impl Features {
         })
     }
 
-    /// cargo does not tell a test its features. But beside `deps/TEST-HASH`, it keeps them in `.fingerprint/PACKAGE-HASH/test-*.json`.
+    /// cargo does not tell a test its features. But beside `out/TEST-HASH`, it keeps them in `fingerprint/test-*.json`.
     fn of(program: &Path) -> Option<Self> {
-        let (_, hash) = program.file_name()?.to_str()?.rsplit_once('-')?;
-        let file_in = |directory: &Path, ending: &str| {
-            let mut files = std::fs::read_dir(directory).ok()?.flatten();
-            files.find(|file| file.file_name().to_string_lossy().ends_with(ending)).map(|file| file.path())
-        };
-        let directory = file_in(&program.parent()?.with_file_name(".fingerprint"), hash)?;
-        let record: Value =
-            serde_json::from_slice(&std::fs::read(file_in(&directory, ".json")?).ok()?).ok()?;
+        let mut files = std::fs::read_dir(program.parent()?.with_file_name("fingerprint")).ok()?.flatten();
+        let file = files.find(|file| file.file_name().to_string_lossy().ends_with(".json"))?;
+        let record: Value = serde_json::from_slice(&std::fs::read(file.path()).ok()?).ok()?;
         // Each list is a string that contains JSON.
         let list = |name: &str| serde_json::from_str(record[name].as_str()?).ok();
         Some(Self { enabled: list("features")?, declared: list("declared_features")? })
