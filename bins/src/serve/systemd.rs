@@ -8,9 +8,14 @@ use kv::server::Node;
 
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
+/// An empty variable counts as unset.
+fn socket_name() -> Option<std::ffi::OsString> {
+    std::env::var_os(SOCKET_VARIABLE).filter(|name| !name.is_empty())
+}
+
 /// Does nothing unless systemd has started this process.
 pub(super) async fn notify_when_ready(node: &Node) -> Infallible {
-    if std::env::var_os(SOCKET_VARIABLE).is_some() {
+    if socket_name().is_some() {
         node.started().await;
         notify_ready();
     }
@@ -19,7 +24,7 @@ pub(super) async fn notify_when_ready(node: &Node) -> Infallible {
 
 /// A process must call this before it ends on purpose. Otherwise systemd takes even the exit code 0 for a failure, and restarts it.
 pub(super) fn notify_ready() {
-    if let Some(socket) = std::env::var_os(SOCKET_VARIABLE)
+    if let Some(socket) = socket_name()
         && let Err(error) = notify(&socket)
     {
         tracing::warn!(%error, "cannot tell systemd that this node is ready");

@@ -127,6 +127,7 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
         );
     }
     let view = add_learner(&changing, view, &args.member, !args.learner).await?;
+    // A dry run gets here only if the member exists already.
     let wait = if args.change.dry_run { std::time::Duration::ZERO } else { args.wait.wait };
     let deadline = RealClock.now() + wait;
     let state = match view.role(id) {

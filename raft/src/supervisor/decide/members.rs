@@ -99,7 +99,7 @@ impl Situation<'_> {
                 let is_silent =
                     self.silent.contains(id) || (!is_listed && crate::mutant!("heal-removes-answering"));
                 let is_spared = match successor {
-                    Some(successor) => self.may_have_swapped_volumes(*id, successor),
+                    Some(successor) => self.is_spared_after_swap(*id, successor),
                     None => !is_listed && self.may_be_unlisted_by_mistake(*id),
                 };
                 is_silent && !is_spared
@@ -152,8 +152,8 @@ impl Situation<'_> {
     /// Whether a silent member and its successor of the same name both vote, while another listed name [is free](Self::is_free).
     ///
     /// The successor may have left that name, because its volume is mounted in the other's place. The silent one may yet start under the
-    /// free name, so the cluster must not shrink. An even number of voters may: it tolerates no more failures than one voter less.
-    fn may_have_swapped_volumes(&self, silent: NodeId, successor: NodeId) -> bool {
+    /// free name, so the cluster must not shrink. An even number of voters may shrink, because that lowers the quorum.
+    fn is_spared_after_swap(&self, silent: NodeId, successor: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)
             && voters.contains(&successor)
@@ -161,6 +161,15 @@ impl Situation<'_> {
             && self.list.keys().any(|name| self.is_free(name))
             && !crate::mutant!("moved-voter-succeeds")
             && !crate::mutant!("heal-trusts-names")
+    }
+
+    /// A silent voter that stays only because it [may start under a free name](Self::is_spared_after_swap).
+    pub(super) fn spared_voter(&self) -> Option<NodeId> {
+        self.list.keys().find_map(|name| {
+            let successor = self.successor_named(name)?;
+            let mut ids = self.members_named(name).into_iter().map(|(id, _)| id);
+            ids.find(|id| self.silent.contains(id) && self.is_spared_after_swap(*id, successor))
+        })
     }
 
     /// Whether no member of this name votes or has caught up.
@@ -179,12 +188,6 @@ impl Situation<'_> {
             !caught_up.is_empty() && !others.is_empty()
         };
         !voters.len().is_multiple_of(2) && self.list.keys().any(has_such_pair)
-    }
-
-    /// Whether the member that is admitted next will be the [heir](Self::heir). With several free names, the cluster grows, and all but
-    /// the last get votes of their own.
-    fn awaits_heir(&self) -> bool {
-        self.has_vote_to_inherit() && self.list.keys().filter(|name| self.is_free(name)).count() == 1
     }
 
     /// After a swap of volumes, the new member has the name that has become free, not that of the silent voter. It takes over that
@@ -241,11 +244,11 @@ impl Situation<'_> {
         members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
     }
 
-    /// The [listed learners](Self::listed_learners), if the number of voters is even.
+    /// The [listed learners](Self::listed_learners), if the number of voters is even, or one would replace a [spared voter](Self::spared_voter).
     #[cfg(feature = "node")]
     pub(crate) fn learners_that_would_add_tolerance(&self) -> Vec<NodeId> {
         let is_even = self.configuration.voters.len().is_multiple_of(2);
-        if is_even { self.listed_learners().collect() } else { Vec::new() }
+        if is_even || self.spared_voter().is_some() { self.listed_learners().collect() } else { Vec::new() }
     }
 
     /// The listed names and addresses without a member that answers.
@@ -285,7 +288,7 @@ impl Situation<'_> {
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
         // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
         // it would be ready although no member may fail.
-        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.awaits_heir())
+        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.has_vote_to_inherit())
             && !crate::mutant!("renamed-votes-beside-dead");
         let promotes_itself = voters.is_empty()
             && !succeeds_other_name
@@ -542,7 +545,7 @@ mod tests {
         assert_eq!(admit(&configuration("1a 2b 3b"), &[3], &waiting()), "add 9?");
         assert_eq!(
             admit(&configuration("1a 2a 3a"), &[3], &waiting()),
-            "add 9+, add 9+",
+            "add 9?, add 9?",
             "two names are free"
         );
         let cases: [(&str, &[u64], &[u64], &str); 7] = [
@@ -599,6 +602,32 @@ mod tests {
             ..before.clone()
         };
         assert_eq!(promotion_after(&[before, joint, after]), "promote 4");
+    }
+
+    #[test]
+    fn after_a_swap_a_known_successor_replaces_the_silent_voter_although_a_name_is_free() {
+        // No node comes for the name c, and voter 1 is silent.
+        let cases: [(&[&str], &str); 5] = [
+            // The old volume of b has come back under the name a.
+            (&["1a 2b 3d 4b?", "1a 2a 3d 4b?"], "remove 1, promote 4"),
+            (&["1a 2b 3d", "1a 2a 3d 4b?"], "remove 1, promote 4"),
+            (&["1a 2a 3d", "1a 2a 3d 4b?"], "remove 1, promote 4"),
+            // The operator may want b as a learner.
+            (&["1a 2c 3d 4b?", "1a 2a 3d 4b?"], ""),
+            (&["1a 2a 3d 4b?"], ""),
+        ];
+        for (seen, expected) in cases {
+            let seen: Vec<_> = seen.iter().map(|members| configuration(members)).collect();
+            let mut successors = Successors::default();
+            seen.iter().for_each(|configuration| successors.observe(configuration, NAMING));
+            judge(seen.last().unwrap(), &[1], &[], |it| {
+                assert_eq!(text(it.removals()), "");
+                assert_eq!(text(successors.promotions(&it)), expected, "{seen:?}");
+                assert_eq!(it.learners_that_would_add_tolerance(), [NodeId(4)]);
+            });
+        }
+        let removed_by_hand = ["1a 2b 3b", "1a 2b 3b 4c?", "1a 3b 4c?"].map(configuration);
+        assert_eq!(promotion_after(&removed_by_hand), "promote 4");
     }
 
     #[test]
