@@ -434,7 +434,18 @@ fn members_can_make_their_own_certificates() {
     let (made, trusted) = (certificates(), dir.join("trusted").display().to_string());
     std::fs::write(&trusted, &made).unwrap();
     let endpoint = servers.client(0);
-    let put = ["put", "k", "v", "--timeout", "60", "--endpoints", &endpoint, "--cacert", &trusted];
+    let put = [
+        "put",
+        "--exactly-once",
+        "k",
+        "v",
+        "--timeout",
+        "60",
+        "--endpoints",
+        &endpoint,
+        "--cacert",
+        &trusted,
+    ];
     servers.wait_until_listening(0);
     let done = raftkv(&put, "");
     assert_eq!(code(&done), 0, "{}\n{}", stderr(&done), servers.logs());
