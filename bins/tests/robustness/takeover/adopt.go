@@ -88,7 +88,7 @@ func (m *machine) finish(p page) {
 	text := m.read(file)
 	fronts := setting("front").FindStringSubmatch(text)[2]
 
-	p.expect("Remove `front` and all that begin with `source`.")
+	p.expect("Remove the setting `front`, and every setting whose name begins with `source`.")
 	text = setting("(?:front|source[a-z-]*)").ReplaceAllString(text, "")
 	p.expect("Add the front's URLs to `listen-client-urls`.")
 	text = setting("listen-client-urls").ReplaceAllString(text, "${1}${2},"+fronts+"\"\n")
