@@ -19,8 +19,11 @@ if sys.argv[1:] == ["--version"]:
 address = f"raftkv-ready-{os.getpid()}"
 systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 systemd.bind(f"\0{address}")
-server_ended = os.pidfd_open(os.getpid())
+# raftkv inherits the writing end, so the pipe closes when it ends.
+server_ended, server_runs = os.pipe()
+os.set_inheritable(server_runs, True)
 if os.fork() == 0:
+    os.close(server_runs)
     readable, _, _ = select.select([systemd, server_ended], [], [])
     if systemd in readable:
         os.write(2, b"ready to serve client requests\n")

@@ -88,7 +88,8 @@ impl Draw<'_> {
             0 => UsersChange::Enable,
             1 | 2 => UsersChange::Disable,
             3 | 4 => {
-                let password = Some(self.password()).filter(|_| self.random.chance(600));
+                let password = self.password();
+                let password = self.random.chance(600).then_some(password);
                 UsersChange::AddUser {
                     name: if self.random.chance(100) { String::new() } else { user },
                     password,

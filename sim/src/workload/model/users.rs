@@ -112,7 +112,7 @@ impl Users {
             Caller::InvalidToken => Err(Error::INVALID_TOKEN),
             Caller::Stranger => Err(Error::DENIED),
             Caller::User { name, since } => match self.users.get(name) {
-                Some(user) if user.since == *since => Ok(Some(user).filter(|_| !user.roles.contains(ROOT))),
+                Some(user) if user.since == *since => Ok((!user.roles.contains(ROOT)).then_some(user)),
                 _ => Err(Error::INVALID_TOKEN),
             },
         }
