@@ -181,6 +181,7 @@ fn each_mistake_is_explained() {
         ("--listen-client-urls http://0.0.0.0:2379", "--advertise-client-urls is missing"),
         ("--name a --id 1", "either by --id and --member"),
         ("--cert-file c", "--cert-file and --key-file are needed together"),
+        ("--client-cert-allowed-cn ,", "--client-cert-allowed-cn has no name"),
         ("--client-crl-file f", "--client-crl-file needs --trusted-ca-file"),
         (
             "--peer-auto-tls --listen-peer-urls https://h:1 --peer-cert-allowed-cn a",
