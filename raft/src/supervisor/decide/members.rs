@@ -180,7 +180,7 @@ impl Situation<'_> {
 
     /// Whether a voter is down or behind while another voter has its name, and without it an even number would vote. Its vote goes to
     /// an [heir](Self::heir).
-    fn has_vote_to_inherit(&self) -> bool {
+    pub(super) fn has_vote_to_inherit(&self) -> bool {
         let voters = &self.configuration.voters;
         let has_such_pair = |name: &String| {
             let ids = self.members_named(name).into_iter().map(|(id, _)| id).filter(|id| voters.contains(id));
@@ -200,7 +200,7 @@ impl Situation<'_> {
     }
 
     /// The learners that are alone under a listed name, have caught up, and get no vote by themselves.
-    fn listed_learners(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn listed_learners(&self) -> impl Iterator<Item = NodeId> {
         self.list.keys().filter_map(|name| match self.members_named(name)[..] {
             [(id, _)] if !self.is_to_vote(id) && self.caught_up.contains(&id) => Some(id),
             _ => None,
@@ -628,6 +628,8 @@ mod tests {
         }
         let removed_by_hand = ["1a 2b 3b", "1a 2b 3b 4c?", "1a 3b 4c?"].map(configuration);
         assert_eq!(promotion_after(&removed_by_hand), "promote 4");
+        let two_newcomers = ["1a 2a 3e", "1a 2a 3e 4b? 5c?", "2a 3e 4b? 5c"].map(configuration);
+        assert_eq!(promotion_after(&two_newcomers), "promote 4");
     }
 
     #[test]

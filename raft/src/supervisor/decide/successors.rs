@@ -17,6 +17,8 @@ use crate::core::{Change, Configuration, NodeId};
 pub(crate) struct Successors {
     /// The learners that were added to replace a voter.
     learners: BTreeSet<NodeId>,
+    /// Those of `learners` that were added at a free name after a swap of volumes. They may be more than the silent voters.
+    newcomers: BTreeSet<NodeId>,
     /// The configuration at the last look.
     last: Configuration,
 }
@@ -36,13 +38,18 @@ impl Successors {
                 // It may have replaced a successor that was lost before it voted.
                 None => match self.just_replaced_by(learner, configuration, naming) {
                     Some(former) => self.last.voters.contains(&former) || known.contains(&former),
-                    None => self.is_just_added_after_swap(learner, configuration, naming),
+                    None if self.is_just_added_after_swap(learner, configuration, naming) => {
+                        self.newcomers.insert(learner);
+                        true
+                    }
+                    None => false,
                 },
             };
             if is_successor && !crate::mutant!("heal-forgets-successor") {
                 self.learners.insert(learner);
             }
         }
+        self.newcomers.retain(|id| self.learners.contains(id));
         self.last = configuration.clone();
     }
 
@@ -84,7 +91,8 @@ impl Successors {
     /// It should not wait for a long transfer, because a member forgets its successors when it restarts. Two more voters enlarge the
     /// quorum, so they must have caught up.
     ///
-    /// A voter that is [spared](Situation::spared_voter) goes in the same change, because the cluster then does not shrink.
+    /// A voter that is [spared](Situation::spared_voter) goes in the same change, because the cluster then does not shrink. A newcomer
+    /// for which no such vote is left gets its own, like any new member on the list.
     pub(crate) fn promotions(&self, situation: &Situation<'_>) -> Vec<Change> {
         let configuration = situation.configuration;
         let mut caught_up = Vec::new();
@@ -102,8 +110,14 @@ impl Successors {
         if configuration.voters.len().is_multiple_of(2) {
             return Vec::from_iter(caught_up.first().or(behind.first()).copied().map(Change::Promote));
         }
-        if let (Some(silent), Some(&heir)) = (situation.spared_voter(), caught_up.first()) {
+        let listed = || situation.listed_learners().filter(|id| caught_up.contains(id));
+        if let (Some(silent), Some(heir)) = (situation.spared_voter(), listed().min()) {
             return vec![Change::Remove(silent), Change::Promote(heir)];
+        }
+        if !situation.has_vote_to_inherit()
+            && let Some(newcomer) = listed().find(|id| self.newcomers.contains(id))
+        {
+            return vec![Change::Promote(newcomer)];
         }
         match caught_up[..] {
             [first, second, ..] => vec![Change::Promote(first), Change::Promote(second)],
