@@ -165,6 +165,10 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {
+            // etcd admits nobody with the list `[""]`. Without the flag, every certificate would be allowed.
+            if flag.contains("-cert-allowed-") && yaml.as_vec().is_some_and(|names| !names.is_empty()) {
+                return Err(format!("the key `{key}` has no name; give one, or leave the key out"));
+            }
             let is_as_in_sample_of_etcd = flag == "initial-cluster" && yaml.is_null();
             if super::list::FLAGS.contains(&flag) && !is_as_in_sample_of_etcd {
                 empty_list = Some(Mistake::EmptyList(key));
@@ -278,6 +282,9 @@ peer-transport-security:
         assert_eq!(flags("# nothing\n").unwrap(), Vec::<String>::new());
         assert!(flags("name").unwrap_err().contains("it must have lines like"));
         assert!(flags("name: [").is_err());
+        let allowing = |names| flags(&format!("peer-transport-security: {{allowed-cn: {names}}}"));
+        assert!(allowing("['']").unwrap_err().contains("`peer-transport-security.allowed-cn` has no name"));
+        assert_eq!(allowing("[]").unwrap(), Vec::<String>::new());
         assert!(flags("name:\u{A0}a\ndata-dir: d").unwrap_err().contains("line 1 has a no-break space"));
     }
 }

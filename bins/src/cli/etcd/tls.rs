@@ -210,7 +210,7 @@ fn restrict_certificates(
     (crl, names, hosts): (&Option<PathBuf>, &Option<String>, &Option<String>),
     files: &mut Option<TlsFiles>,
 ) -> Result<(), ConfigError> {
-    // Without a name, every certificate of the authority would be allowed.
+    // Without a name, every certificate of the authority would be allowed. Only the empty text, etcd's default, is meant that way.
     for (flag, given) in [("cert-allowed-cn", names), ("cert-allowed-hostname", hosts)] {
         if given.as_ref().is_some_and(|text| !text.is_empty()) && list(given).is_empty() {
             return wrong(format!("--{whom}-{flag} has no name; give one, or leave the flag out"));
