@@ -21,6 +21,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// A member counts as silent after this many election timeouts without an answer.
 const SILENT_TIMEOUTS: u32 = 2;
 
+/// After this many, the leader no longer [waits for a displaced voter](Situation::overdue_replacement).
+const OVERDUE_TIMEOUTS: u32 = 20;
+
 /// What self-healing needs from the program of a member that leads.
 pub trait Leader: Sync {
     /// Whether this member leads, and can change the membership.
@@ -157,6 +160,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
                 "member {id} does not answer at {address}, and stays because it has no name; if it is gone for good, remove it by hand"
             ));
         }
+        // A round makes one change. Records are corrected first, because all rules read them. New members come last.
         let mut changes = self.leader.updates(configuration, &list).await;
         if changes.is_empty() {
             changes = self.address_corrections(&situation).await;
@@ -168,10 +172,14 @@ impl<R: Send + 'static> Rounds<'_, R> {
             changes = self.successors.promotions(&situation);
         }
         if changes.is_empty() {
+            changes = situation.overdue_replacement(&self.overdue(&status));
+        }
+        if changes.is_empty() {
             self.warn_of_missing_votes(&situation);
         }
         if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
             changes = self.admissions(&situation).await;
+            changes.extend(situation.removals_for(&changes));
         }
         if changes.is_empty() {
             return;
@@ -206,6 +214,12 @@ impl<R: Send + 'static> Rounds<'_, R> {
         changes
     }
 
+    /// The members that have not answered for [`OVERDUE_TIMEOUTS`].
+    fn overdue(&self, status: &Status) -> BTreeSet<NodeId> {
+        let overdue_ticks = self.supervisor.election_timeout_ticks.saturating_mul(OVERDUE_TIMEOUTS);
+        status.peers.iter().filter(|peer| peer.silent_ticks >= overdue_ticks).map(|peer| peer.id).collect()
+    }
+
     /// Warns of learners that may be forgotten [`Successors`], which are kept only in memory.
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
         for NodeId(id) in situation.learners_that_would_add_tolerance() {
@@ -215,14 +229,15 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
     }
 
-    /// Whether a member that has just fallen silent is removed if it stays so. Admissions wait for that: as a further voter beside a
-    /// dead one, a new member would be ready although none may fail.
+    /// Whether a member that has just fallen silent is removed if it stays so, by itself or with an admission. Admissions wait for that:
+    /// as a further voter beside a dead one, a new member would be ready although none may fail.
     fn is_removal_near(&self, current: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
         let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
         let suspects = status.peers.iter().filter(|peer| peer.silent_ticks > suspect_ticks);
         let silent = suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
         let after_timeout = Situation { silent, caught_up: current.caught_up.clone(), ..*current };
         !after_timeout.removals().is_empty()
+            || after_timeout.spared_voters().len() > current.spared_voters().len()
     }
 
     /// A member has caught up if it has the entries up to `committed`.

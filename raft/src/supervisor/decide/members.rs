@@ -65,7 +65,7 @@ impl Situation<'_> {
     }
 
     /// The members that count under this name, oldest first.
-    fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
+    pub(super) fn members_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
         let members = self.configuration.nodes.iter().map(|(id, member)| (*id, member));
         members.filter(|(_, member)| self.name_of(member) == name).collect()
     }
@@ -119,7 +119,7 @@ impl Situation<'_> {
     }
 
     /// The newest member of this name that has caught up. One at another address than the listed one may only have a copied name.
-    fn successor_named(&self, name: &str) -> Option<NodeId> {
+    pub(super) fn successor_named(&self, name: &str) -> Option<NodeId> {
         let is_successor = |(id, member): &(NodeId, &Member)| {
             self.caught_up.contains(id)
                 && (self.is_at_listed_address(name, member) || crate::mutant!("heal-trusts-names"))
@@ -149,56 +149,6 @@ impl Situation<'_> {
         misplaced
     }
 
-    /// Whether a silent member and its successor of the same name both vote, while another listed name [is free](Self::is_free).
-    ///
-    /// The successor may have left that name, because its volume is mounted in the other's place. The silent one may yet start under the
-    /// free name, so the cluster must not shrink. An even number of voters may shrink, because that lowers the quorum.
-    fn is_spared_after_swap(&self, silent: NodeId, successor: NodeId) -> bool {
-        let voters = &self.configuration.voters;
-        voters.contains(&silent)
-            && voters.contains(&successor)
-            && !voters.len().is_multiple_of(2)
-            && self.list.keys().any(|name| self.is_free(name))
-            && !crate::mutant!("moved-voter-succeeds")
-            && !crate::mutant!("heal-trusts-names")
-    }
-
-    /// A silent voter that stays only because it [may start under a free name](Self::is_spared_after_swap).
-    pub(super) fn spared_voter(&self) -> Option<NodeId> {
-        self.list.keys().find_map(|name| {
-            let successor = self.successor_named(name)?;
-            let mut ids = self.members_named(name).into_iter().map(|(id, _)| id);
-            ids.find(|id| self.silent.contains(id) && self.is_spared_after_swap(*id, successor))
-        })
-    }
-
-    /// Whether no member of this name votes or has caught up.
-    fn is_free(&self, name: &str) -> bool {
-        let holds_it = |id: &NodeId| self.configuration.voters.contains(id) || self.caught_up.contains(id);
-        !self.members_named(name).iter().any(|(id, _)| holds_it(id))
-    }
-
-    /// Whether a voter is down or behind while another voter has its name, and without it an even number would vote. Its vote goes to
-    /// an [heir](Self::heir).
-    pub(super) fn has_vote_to_inherit(&self) -> bool {
-        let voters = &self.configuration.voters;
-        let has_such_pair = |name: &String| {
-            let ids = self.members_named(name).into_iter().map(|(id, _)| id).filter(|id| voters.contains(id));
-            let (caught_up, others): (Vec<_>, Vec<_>) = ids.partition(|id| self.caught_up.contains(id));
-            !caught_up.is_empty() && !others.is_empty()
-        };
-        !voters.len().is_multiple_of(2) && self.list.keys().any(has_such_pair)
-    }
-
-    /// After a swap of volumes, the new member has the name that has become free, not that of the silent voter. It takes over that
-    /// vote all the same. A learner that is older than a voter is kept on purpose, and a renamed one has a predecessor of its own.
-    fn heir(&self) -> Option<NodeId> {
-        let newest = self.listed_learners().max()?;
-        let is_new = self.configuration.voters.iter().all(|voter| *voter < newest);
-        let is_renamed = self.has_unlisted_voter_at(&self.configuration.nodes.get(&newest)?.address);
-        (self.has_vote_to_inherit() && is_new && !is_renamed).then_some(newest)
-    }
-
     /// The learners that are alone under a listed name, have caught up, and get no vote by themselves.
     pub(super) fn listed_learners(&self) -> impl Iterator<Item = NodeId> {
         self.list.keys().filter_map(|name| match self.members_named(name)[..] {
@@ -216,7 +166,7 @@ impl Situation<'_> {
     }
 
     /// Whether a voter that is no longer listed has this address.
-    fn has_unlisted_voter_at(&self, address: &str) -> bool {
+    pub(super) fn has_unlisted_voter_at(&self, address: &str) -> bool {
         let mut voters = self.configuration.voters.iter().filter_map(|id| self.configuration.nodes.get(id));
         voters.any(|voter| {
             let name = self.name_of(voter);
@@ -244,11 +194,15 @@ impl Situation<'_> {
         members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
     }
 
-    /// The [listed learners](Self::listed_learners), if the number of voters is even, or one would replace a [spared voter](Self::spared_voter).
+    /// The [listed learners](Self::listed_learners), if the number of voters is even, or a [spared voter](Self::spared_voters) is among them.
     #[cfg(feature = "node")]
     pub(crate) fn learners_that_would_add_tolerance(&self) -> Vec<NodeId> {
         let is_even = self.configuration.voters.len().is_multiple_of(2);
-        if is_even || self.spared_voter().is_some() { self.listed_learners().collect() } else { Vec::new() }
+        if is_even || !self.spared_voters().is_empty() {
+            self.listed_learners().collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// The listed names and addresses without a member that answers.
@@ -288,8 +242,8 @@ impl Situation<'_> {
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
         // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
         // it would be ready although no member may fail.
-        let succeeds_other_name = (self.has_unlisted_voter_at(address) || self.has_vote_to_inherit())
-            && !crate::mutant!("renamed-votes-beside-dead");
+        let succeeds_other_name =
+            self.has_unlisted_voter_at(address) && !crate::mutant!("renamed-votes-beside-dead");
         let promotes_itself = voters.is_empty()
             && !succeeds_other_name
             && (learners.is_empty() || learners.iter().any(|id| self.is_to_vote(*id)));
@@ -483,9 +437,11 @@ mod tests {
 
     fn admit(configuration: &Configuration, silent: &[u64], node: &Probe) -> String {
         text(judge(configuration, silent, &[], |it| {
-            it.vacancies()
-                .flat_map(|(name, address)| it.admission((name, address), node, NodeId(9)))
-                .collect()
+            let admission =
+                |(name, address): (&String, &String)| it.admission((name, address), node, NodeId(9));
+            let mut changes: Vec<Change> = it.vacancies().flat_map(admission).collect();
+            changes.extend(it.removals_for(&changes));
+            changes
         }))
     }
 
@@ -541,13 +497,21 @@ mod tests {
     }
 
     #[test]
-    fn after_a_swap_of_volumes_the_new_member_takes_over_the_silent_vote_in_one_step() {
-        assert_eq!(admit(&configuration("1a 2b 3b"), &[3], &waiting()), "add 9?");
-        assert_eq!(
-            admit(&configuration("1a 2a 3a"), &[3], &waiting()),
-            "add 9?, add 9?",
-            "two names are free"
-        );
+    fn after_a_swap_of_volumes_a_new_member_joins_in_place_of_the_displaced_voter() {
+        let cases: [(&str, &[u64], &str); 4] = [
+            ("1a 2b 3b", &[3], "add 9+, remove 3"),
+            // Two names are free, and one voter is displaced.
+            ("1a 2a 3a", &[3], "add 9+, add 9+, remove 3"),
+            ("1a 2a 3b 4b 5d", &[1, 3], "add 9+, remove 1"),
+            ("1a 2b 3b", &[], "add 9+"),
+        ];
+        for (members, silent, expected) in cases {
+            assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn after_a_swap_of_volumes_the_heir_takes_over_the_displaced_vote_in_one_step() {
         let cases: [(&str, &[u64], &[u64], &str); 7] = [
             // Two names were free, and only one gets a member.
             ("1a 2a 3a 4b+", &[3], &[], ""),
@@ -605,31 +569,26 @@ mod tests {
     }
 
     #[test]
-    fn after_a_swap_a_known_successor_replaces_the_silent_voter_although_a_name_is_free() {
-        // No node comes for the name c, and voter 1 is silent.
-        let cases: [(&[&str], &str); 5] = [
-            // The old volume of b has come back under the name a.
-            (&["1a 2b 3d 4b?", "1a 2a 3d 4b?"], "remove 1, promote 4"),
-            (&["1a 2b 3d", "1a 2a 3d 4b?"], "remove 1, promote 4"),
-            (&["1a 2a 3d", "1a 2a 3d 4b?"], "remove 1, promote 4"),
-            // The operator may want b as a learner.
-            (&["1a 2c 3d 4b?", "1a 2a 3d 4b?"], ""),
-            (&["1a 2a 3d 4b?"], ""),
+    fn after_a_swap_the_wait_for_a_free_name_ends() {
+        // No node comes for the name c, and voter 1 is silent. The leader has just started, and remembers nothing.
+        let cases: [(&str, &[u64], &[u64], &str); 6] = [
+            // The members; those that are overdue; those that are behind; the changes.
+            ("1a 2a 3d 4b?", &[], &[], ""),
+            ("1a 2a 3d 4b?", &[1], &[], "remove 1, promote 4"),
+            ("1a 2a 3d 4b?", &[1], &[4], ""),
+            ("1a 2a 3d", &[1], &[], ""),
+            // The operator keeps b as a learner, and the heir is still catching up.
+            ("1a 2a 3d 4b? 5c?", &[1], &[5], ""),
+            // Without a namesake, a listed voter stays for any time.
+            ("1a 2c 3d 4b?", &[1], &[], ""),
         ];
-        for (seen, expected) in cases {
-            let seen: Vec<_> = seen.iter().map(|members| configuration(members)).collect();
-            let mut successors = Successors::default();
-            seen.iter().for_each(|configuration| successors.observe(configuration, NAMING));
-            judge(seen.last().unwrap(), &[1], &[], |it| {
-                assert_eq!(text(it.removals()), "");
-                assert_eq!(text(successors.promotions(&it)), expected, "{seen:?}");
-                assert_eq!(it.learners_that_would_add_tolerance(), [NodeId(4)]);
+        for (members, overdue, behind, expected) in cases {
+            let overdue = overdue.iter().copied().map(NodeId).collect();
+            judge(&configuration(members), &[1], behind, |it| {
+                assert_eq!(text(it.removals()), "", "{members}");
+                assert_eq!(text(it.overdue_replacement(&overdue)), expected, "{members}");
             });
         }
-        let removed_by_hand = ["1a 2b 3b", "1a 2b 3b 4c?", "1a 3b 4c?"].map(configuration);
-        assert_eq!(promotion_after(&removed_by_hand), "promote 4");
-        let two_newcomers = ["1a 2a 3e", "1a 2a 3e 4b? 5c?", "2a 3e 4b? 5c"].map(configuration);
-        assert_eq!(promotion_after(&two_newcomers), "promote 4");
     }
 
     #[test]
@@ -637,6 +596,9 @@ mod tests {
         let reported =
             |members| judge(&configuration(members), &[], &[], |it| it.learners_that_would_add_tolerance());
         assert_eq!(reported("1a 2b 4c?"), [NodeId(4)]);
+        judge(&configuration("1a 2a 3d 4b?"), &[1], &[], |it| {
+            assert_eq!(it.learners_that_would_add_tolerance(), [NodeId(4)]);
+        });
         for members in ["1a 2b 4c+", "1a 2b 4d?", "1a 2b 3d 4c?"] {
             assert_eq!(reported(members), [], "{members}");
         }

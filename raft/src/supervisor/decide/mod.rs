@@ -43,8 +43,9 @@
 //! | `sights`, `outline` | probed peers, log fingerprints |
 //! | [`ProbedPeer::is_recovering`] | a *claimant*: it is about to begin a cluster alone, from its log or from a backup |
 //!
-//! [`Situation`] and `successors` decide which membership changes a leader makes. `tests/lifecycle.rs` explores the rounds of [`LifeCycle`]
-//! exhaustively. The rules that are judged once have their tests beside them, and the simulated operator runs all of them.
+//! [`Situation`], `successors` and `swapped_volumes` decide which membership changes a leader makes. `tests/lifecycle.rs` explores the
+//! rounds of [`LifeCycle`] exhaustively. The rules that are judged once have their tests beside them, and the simulated operator runs
+//! all of them.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
@@ -59,6 +60,7 @@ mod role;
 mod split_brain;
 mod step;
 mod successors;
+mod swapped_volumes;
 mod twins;
 mod view;
 mod with_data;

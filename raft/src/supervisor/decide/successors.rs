@@ -3,8 +3,6 @@
 //! A member with a new disk is added as a plain learner, and gets its vote in one step with the removal of the voter that it replaces.
 //! If that voter is removed by hand meanwhile, as etcd's runbook says, the configuration no longer tells the successor from a member that
 //! the operator wants as a learner. So every member remembers the successors that it has seen, in case it leads later.
-//!
-//! The same holds after a swap of volumes, where the successor has another name than the voter that it replaces.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +15,6 @@ use crate::core::{Change, Configuration, NodeId};
 pub(crate) struct Successors {
     /// The learners that were added to replace a voter.
     learners: BTreeSet<NodeId>,
-    /// Those of `learners` that were added at a free name after a swap of volumes. They may be more than the silent voters.
-    newcomers: BTreeSet<NodeId>,
     /// The configuration at the last look.
     last: Configuration,
 }
@@ -38,10 +34,6 @@ impl Successors {
                 // It may have replaced a successor that was lost before it voted.
                 None => match self.just_replaced_by(learner, configuration, naming) {
                     Some(former) => self.last.voters.contains(&former) || known.contains(&former),
-                    None if self.is_just_added_after_swap(learner, configuration, naming) => {
-                        self.newcomers.insert(learner);
-                        true
-                    }
                     None => false,
                 },
             };
@@ -49,7 +41,6 @@ impl Successors {
                 self.learners.insert(learner);
             }
         }
-        self.newcomers.retain(|id| self.learners.contains(id));
         self.last = configuration.clone();
     }
 
@@ -68,31 +59,11 @@ impl Successors {
         predecessor(learner, configuration, &self.last, naming)
     }
 
-    /// Whether the leader has added `learner` since the last look, while two voters have one name. The first look tells nothing.
-    fn is_just_added_after_swap(
-        &self,
-        learner: NodeId,
-        configuration: &Configuration,
-        naming: Naming,
-    ) -> bool {
-        let name = |id: &NodeId| {
-            let name = (naming.read)(&configuration.nodes.get(id)?.context);
-            (!name.is_empty()).then_some(name)
-        };
-        let names: Vec<String> = configuration.voters.iter().filter_map(name).collect();
-        let has_namesakes = BTreeSet::from_iter(&names).len() < names.len();
-        let is_new = !self.last.nodes.is_empty() && !self.last.contains(learner);
-        has_namesakes && is_new && name(&learner).is_some()
-    }
-
     /// Promotes successors whose predecessors are gone, so that the number of voters is odd afterwards.
     ///
     /// Going from 2n to 2n + 1 voters leaves the quorum unchanged, so it is safe even if the successor is behind, silent or short of space.
     /// It should not wait for a long transfer, because a member forgets its successors when it restarts. Two more voters enlarge the
     /// quorum, so they must have caught up.
-    ///
-    /// A voter that is [spared](Situation::spared_voter) goes in the same change, because the cluster then does not shrink. A newcomer
-    /// for which no such vote is left gets its own, like any new member on the list.
     pub(crate) fn promotions(&self, situation: &Situation<'_>) -> Vec<Change> {
         let configuration = situation.configuration;
         let mut caught_up = Vec::new();
@@ -109,15 +80,6 @@ impl Successors {
         }
         if configuration.voters.len().is_multiple_of(2) {
             return Vec::from_iter(caught_up.first().or(behind.first()).copied().map(Change::Promote));
-        }
-        let listed = || situation.listed_learners().filter(|id| caught_up.contains(id));
-        if let (Some(silent), Some(heir)) = (situation.spared_voter(), listed().min()) {
-            return vec![Change::Remove(silent), Change::Promote(heir)];
-        }
-        if !situation.has_vote_to_inherit()
-            && let Some(newcomer) = listed().find(|id| self.newcomers.contains(id))
-        {
-            return vec![Change::Promote(newcomer)];
         }
         match caught_up[..] {
             [first, second, ..] => vec![Change::Promote(first), Change::Promote(second)],

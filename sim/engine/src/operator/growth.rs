@@ -7,7 +7,7 @@ use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND};
 
-const READY: &str = "ready means that the next member may fail";
+pub(super) const READY: &str = "ready means that the next member may fail";
 
 impl<S: Service> Operator<'_, S> {
     /// All volumes are lost, and with them all writes but those in `saved`.

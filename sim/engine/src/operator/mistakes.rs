@@ -367,62 +367,6 @@ impl<S: Service> Operator<'_, S> {
         self.expect_voters(before, "a member that answers is not removed")
     }
 
-    /// A member moves to the pod of one that is down, with or without its name. The list may say so, and give the other one the free address.
-    /// Then both return, or an empty member takes the free name.
-    async fn take_address(&mut self) -> Result<(), Failure> {
-        let (order, before) = (self.shuffled(), self.voters_of_first_pod());
-        let (from_pod, to_pod) = (order[0], order[1]);
-        let moved_volume = self.pods.swap_volume(from_pod, None);
-        let stopped_volume = self.pods.swap_volume(to_pod, Some(moved_volume));
-        let keeps_name = self.random.chance(700);
-        if keeps_name {
-            self.pods.configure(to_pod, |it| it.name = from_pod);
-        }
-        if keeps_name && self.random.chance(500) {
-            let usual = pods::list(self.size);
-            let mut swapped = usual.clone();
-            swapped.insert(pods::name(from_pod), usual[&pods::name(to_pod)].clone());
-            swapped.insert(pods::name(to_pod), usual[&pods::name(from_pod)].clone());
-            (0..self.size).for_each(|pod| self.pods.set_list(pod, swapped.clone()));
-        }
-        self.pods.start(to_pod);
-        self.pass(2 * PATIENCE_NS).await?;
-        if !keeps_name && Random::stream(self.context.seed, "a displaced volume is lost").chance(500) {
-            self.start_all();
-            return Ok(());
-        }
-
-        let moved_volume = self.pods.swap_volume(to_pod, Some(stopped_volume));
-        self.pods.swap_volume(from_pod, Some(moved_volume));
-        self.pods.configure(to_pod, |it| it.name = to_pod);
-        (0..self.size).for_each(|pod| self.pods.set_list(pod, pods::list(self.size)));
-        self.start_all();
-        self.settle().await?;
-        self.expect_voters(before, "a listed member without a successor stays")
-    }
-
-    /// A member runs under the name of another, which stops for a while. In half of the runs, it [takes that one's address](Self::take_address).
-    pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
-        if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
-            return self.take_address().await;
-        }
-        let (order, before) = (self.shuffled(), self.voters_of_first_pod());
-        let restart = |name| {
-            self.pods.stop(order[0]);
-            self.pods.configure(order[0], |it| it.name = name);
-            self.pods.start(order[0]);
-        };
-        restart(order[1]);
-        self.pass(3 * SECOND).await?;
-        self.pods.stop(order[1]);
-        self.pass(PATIENCE_NS).await?;
-        self.pods.start(order[1]);
-        self.pass(3 * SECOND).await?;
-        restart(order[0]);
-        self.settle().await?;
-        self.expect_voters(before, "a listed member without a successor stays")
-    }
-
     /// The other cluster has only this member. It runs when it meets the others, or starts beside them.
     pub(super) async fn stray_volume(&mut self) -> Result<(), Failure> {
         let order = self.shuffled();

@@ -17,6 +17,7 @@ mod full_disks;
 mod growth;
 mod ledger;
 mod mistakes;
+mod names;
 mod pods;
 pub mod sites;
 pub mod small_node;
