@@ -30,10 +30,15 @@ pub(super) fn at_other_time<T>(run: impl Fn() -> T) -> T {
 /// It is not generic, because the runtime compiles many functions for each type of future.
 fn in_other_runtime(run: &mut dyn FnMut()) {
     let kept = RUNTIME.take().filter(|(_, steps)| *steps < STEPS_MAX);
-    let (runtime, steps) = kept.unwrap_or_else(|| (ManuallyDrop::new(Runtime::new()), 0));
+    let (runtime, steps) = kept.unwrap_or_else(|| (ManuallyDrop::new(second_runtime()), 0));
     runtime.block_on(async {
         TimeHandle::current().advance(STEP);
         run();
     });
     RUNTIME.set(Some((runtime, steps + 1)));
+}
+
+/// madsim warns that it cannot seed the hash maps of a second runtime. The run's own runtime has seeded them, so that would only mislead.
+fn second_runtime() -> Runtime {
+    tracing::dispatcher::with_default(&tracing::Dispatch::none(), Runtime::new)
 }

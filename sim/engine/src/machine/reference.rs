@@ -239,6 +239,7 @@ impl Reference {
         let mut values = lines([
             ("state before", (program.show_state)(before)),
             ("command", program.show_cause(applied)),
+            ("cluster time", format!("{:?}", applied.time)),
             ("response", (program.show_response)(&applied.response)),
             ("state after", (program.show_state)(after)),
         ]);
@@ -259,8 +260,8 @@ impl Reference {
         (now != called.command).then(|| {
             format!(
                 "\n    The client chose this command when it had read {}. Other commands have changed the state since \
-                 then: now the client would choose {}. Let the command say what to change, or let `apply` refuse it if the \
-                 state is not the one that the client has read.",
+                 then: now the client would choose {}. If that is the cause, let the command say what to change, or let \
+                 `apply` refuse it if the state is not the one that the client has read.",
                 (program.show_state)(&seen),
                 (program.show_command)(&now)
             )
