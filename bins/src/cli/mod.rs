@@ -441,6 +441,7 @@ impl ServeArgs {
         args.etcd.mistake_in_file = file.mistake;
         args.self_healing = self.self_healing.or(args.self_healing);
         args.etcd.take_list_file_of(&self.etcd);
+        args.etcd.take_allowed_clients_of(&self.etcd);
         let args = Self {
             config: self.config,
             join: self.join || args.join,

@@ -344,8 +344,10 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     // These checks need the flags as they are before the next step. Their result is judged once the member is known.
     let named_members = args.check_ids_have_effect();
     let (args, log_format) = args.with_config_file(global.log_format)?;
+    let given = Vec::from_iter(std::env::args_os());
     let defaults = named_members
-        .and_then(|()| args.check_list_and_file(&Vec::from_iter(std::env::args_os())))
+        .and_then(|()| args.etcd.check_allowed_names(&given))
+        .and_then(|()| args.check_list_and_file(&given))
         .and_then(|()| args.check_etcd_defaults());
     let args = args.after_restore()?;
     let mut stop =

@@ -117,6 +117,22 @@ fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
     }
 }
 
+/// A list of allowed certificate names becomes one flag, with commas between the names. That must not change who is allowed.
+fn check_allowed_names(key: &str, yaml: &Yaml) -> Result<(), String> {
+    for name in yaml.as_vec().into_iter().flatten() {
+        let problem = match name {
+            Yaml::String(name) if name.trim().is_empty() => "an empty name; give one, or leave the key out",
+            Yaml::String(name) if name.contains(',') || name.trim() != name => {
+                "a name with a comma, or with a space at an end; put the list into `allowed_names` in the file of --config instead"
+            }
+            Yaml::String(_) => continue,
+            _ => "an entry that is not a text; put each name in quotes",
+        };
+        return Err(format!("the key `{key}` has {problem}"));
+    }
+    Ok(())
+}
+
 /// A key whose value would be ignored, so that the member might form a cluster of its own.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Mistake {
@@ -163,12 +179,11 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut unusable = None;
     let mut map = None;
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
+        if flag.contains("-cert-allowed-") {
+            check_allowed_names(&key, yaml)?;
+        }
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {
-            // etcd admits nobody with the list `[""]`. Without the flag, every certificate would be allowed.
-            if flag.contains("-cert-allowed-") && yaml.as_vec().is_some_and(|names| !names.is_empty()) {
-                return Err(format!("the key `{key}` has no name; give one, or leave the key out"));
-            }
             let is_as_in_sample_of_etcd = flag == "initial-cluster" && yaml.is_null();
             if super::list::FLAGS.contains(&flag) && !is_as_in_sample_of_etcd {
                 empty_list = Some(Mistake::EmptyList(key));
@@ -210,6 +225,25 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
 mod tests {
     fn flags(text: &str) -> Result<Vec<String>, String> {
         super::flags(text, &crate::cli::serve_command()).map(|file| file.flags)
+    }
+
+    #[test]
+    fn a_list_of_allowed_names_is_refused_if_its_flag_would_allow_others() {
+        let allowing = |names| flags(&format!("peer-transport-security: {{allowed-cn: {names}}}"));
+        assert_eq!(allowing("[a, 'b c']").unwrap(), ["--peer-cert-allowed-cn=a,b c"]);
+        assert_eq!(allowing("[]").unwrap(), Vec::<String>::new());
+        for (names, cause) in [
+            ("['']", "an empty name"),
+            ("['Doe, John']", "a comma"),
+            ("[' a']", "a space"),
+            ("[007]", "in quotes"),
+        ] {
+            let error = allowing(names).unwrap_err();
+            assert!(
+                error.contains("`peer-transport-security.allowed-cn`") && error.contains(cause),
+                "{error}"
+            );
+        }
     }
 
     #[test]
@@ -282,9 +316,6 @@ peer-transport-security:
         assert_eq!(flags("# nothing\n").unwrap(), Vec::<String>::new());
         assert!(flags("name").unwrap_err().contains("it must have lines like"));
         assert!(flags("name: [").is_err());
-        let allowing = |names| flags(&format!("peer-transport-security: {{allowed-cn: {names}}}"));
-        assert!(allowing("['']").unwrap_err().contains("`peer-transport-security.allowed-cn` has no name"));
-        assert_eq!(allowing("[]").unwrap(), Vec::<String>::new());
         assert!(flags("name:\u{A0}a\ndata-dir: d").unwrap_err().contains("line 1 has a no-break space"));
     }
 }

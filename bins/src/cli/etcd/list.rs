@@ -13,10 +13,15 @@ pub(super) const FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-file"];
 
 /// Whether the command line has one of the two flags with an empty value, as from a variable of a script that is not set.
 pub(crate) fn has_empty_list_flag(args: &[OsString]) -> bool {
-    let is_list_flag = |arg: &str| arg.starts_with('-') && FLAGS.contains(&arg.trim_start_matches('-'));
+    FLAGS.iter().any(|flag| is_given_empty(flag, args))
+}
+
+/// Whether the command line, as it was typed, gives this flag a list without an item.
+pub(super) fn is_given_empty(flag: &str, args: &[OsString]) -> bool {
+    let is_flag = |arg: &str| arg.starts_with('-') && arg.trim_start_matches('-') == flag;
     let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
-    let is_empty_list = |flag: &str, value: &str| is_list_flag(flag) && units::items(value).next().is_none();
-    args.iter().filter_map(|arg| arg.split_once('=')).any(|(flag, value)| is_empty_list(flag, value))
+    let is_empty_list = |arg: &str, value: &str| is_flag(arg) && units::items(value).next().is_none();
+    args.iter().filter_map(|arg| arg.split_once('=')).any(|(arg, value)| is_empty_list(arg, value))
         || args.windows(2).any(|pair| is_empty_list(pair[0], pair[1]))
 }
 

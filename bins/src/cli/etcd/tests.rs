@@ -269,6 +269,27 @@ fn a_certificate_in_a_flag_drops_no_restriction_of_the_file() {
 }
 
 #[test]
+fn the_allowed_clients_count_beside_the_file_of_etcd() {
+    let yaml = tempfile::NamedTempFile::new().unwrap();
+    let text = "listen-client-urls: https://h:1\nadvertise-client-urls: https://h:1\n\
+                client-transport-security: {cert-file: /c, key-file: /k, trusted-ca-file: /a}";
+    std::fs::write(&yaml, text).unwrap();
+    let line = format!("--config-file {} --client-cert-allowed-cn good", yaml.path().display());
+    let (args, _) = serve(&line).with_config_file(None).unwrap();
+    assert_eq!(args.node_config(None, None).unwrap().tls.clients.unwrap().allowed_names, ["good"]);
+}
+
+#[test]
+fn an_empty_flag_for_allowed_names_is_a_mistake_beside_an_authority() {
+    let given = ["--peer-cert-allowed-cn", ""].map(OsString::from);
+    let check = |flags| serve(flags).etcd.check_allowed_names(&given);
+    let error = check("--peer-trusted-ca-file /a").unwrap_err();
+    assert!(error.to_string().contains("--peer-cert-allowed-cn is empty"), "{error}");
+    assert!(check("--trusted-ca-file /a").is_ok());
+    assert!(check("--peer-trusted-ca-file /a --peer-cert-allowed-cn from-a-variable").is_ok());
+}
+
+#[test]
 fn flags_may_begin_with_one_dash() {
     let cli = Cli::command();
     let command = cli.find_subcommand("serve").unwrap();

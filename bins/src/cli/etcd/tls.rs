@@ -1,11 +1,13 @@
 //! etcd's options for certificates.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use raft::datadir;
 
-use super::wrong;
+use super::list::is_given_empty;
+use super::{EtcdArgs, wrong};
 use crate::config::units;
 use crate::config::{ConfigError, Overrides, Tls, listen_addresses};
 use crate::tls::{TlsFiles, Versions};
@@ -204,13 +206,41 @@ impl TlsArgs {
     }
 }
 
+impl EtcdArgs {
+    /// etcd has no `--client-cert-allowed-cn`. So that flag of the `command_line` still counts beside etcd's configuration file.
+    pub(crate) fn take_allowed_clients_of(&mut self, command_line: &Self) {
+        if let Some(names) = &command_line.tls.client_cert_allowed_cn {
+            self.tls.client_cert_allowed_cn = Some(names.clone());
+        }
+    }
+
+    /// Fails if a flag for allowed names is empty, as from a variable of a script that is not set, so that every certificate of the
+    /// authority would be allowed. `given` is the command line as it was typed.
+    pub(crate) fn check_allowed_names(&self, given: &[OsString]) -> Result<(), ConfigError> {
+        let tls = &self.tls;
+        for (flag, names, authority) in [
+            ("client-cert-allowed-cn", &tls.client_cert_allowed_cn, &tls.trusted_ca_file),
+            ("client-cert-allowed-hostname", &tls.client_cert_allowed_hostname, &tls.trusted_ca_file),
+            ("peer-cert-allowed-cn", &tls.peer_cert_allowed_cn, &tls.peer_trusted_ca_file),
+            ("peer-cert-allowed-hostname", &tls.peer_cert_allowed_hostname, &tls.peer_trusted_ca_file),
+        ] {
+            if authority.is_some() && names.is_none() && is_given_empty(flag, given) {
+                return wrong(format!(
+                    "--{flag} is empty, so it restricts nothing; give a name, or leave the flag out"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Adds a revocation list and the allowed names. They mean nothing unless an authority vouches for the other side.
 fn restrict_certificates(
     (whom, ca_flag): (&str, &str),
     (crl, names, hosts): (&Option<PathBuf>, &Option<String>, &Option<String>),
     files: &mut Option<TlsFiles>,
 ) -> Result<(), ConfigError> {
-    // Without a name, every certificate of the authority would be allowed. Only the empty text, etcd's default, is meant that way.
+    // Without a name, every certificate of the authority would be allowed.
     for (flag, given) in [("cert-allowed-cn", names), ("cert-allowed-hostname", hosts)] {
         if given.as_ref().is_some_and(|text| !text.is_empty()) && list(given).is_empty() {
             return wrong(format!("--{whom}-{flag} has no name; give one, or leave the flag out"));
