@@ -172,14 +172,13 @@ impl<R: Send + 'static> Rounds<'_, R> {
             changes = self.successors.promotions(&situation);
         }
         if changes.is_empty() {
-            changes = situation.overdue_replacement(&self.overdue(&status));
+            changes = situation.overdue_replacement(&self.overdue(&situation, &status));
         }
         if changes.is_empty() {
             self.warn_of_missing_votes(&situation);
         }
         if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
-            changes = self.admissions(&situation).await;
-            changes.extend(situation.removals_for(&changes));
+            changes = situation.admit_after_swap(self.admissions(&situation).await);
         }
         if changes.is_empty() {
             return;
@@ -214,10 +213,11 @@ impl<R: Send + 'static> Rounds<'_, R> {
         changes
     }
 
-    /// The members that have not answered for [`OVERDUE_TIMEOUTS`].
-    fn overdue(&self, status: &Status) -> BTreeSet<NodeId> {
+    /// The silent members that have not answered for [`OVERDUE_TIMEOUTS`].
+    fn overdue(&self, situation: &Situation<'_>, status: &Status) -> BTreeSet<NodeId> {
         let overdue_ticks = self.supervisor.election_timeout_ticks.saturating_mul(OVERDUE_TIMEOUTS);
-        status.peers.iter().filter(|peer| peer.silent_ticks >= overdue_ticks).map(|peer| peer.id).collect()
+        let peers = status.peers.iter().filter(|peer| peer.silent_ticks >= overdue_ticks);
+        peers.map(|peer| peer.id).filter(|id| situation.silent.contains(id)).collect()
     }
 
     /// Warns of learners that may be forgotten [`Successors`], which are kept only in memory.
@@ -229,15 +229,14 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
     }
 
-    /// Whether a member that has just fallen silent is removed if it stays so, by itself or with an admission. Admissions wait for that:
-    /// as a further voter beside a dead one, a new member would be ready although none may fail.
+    /// Whether a member that has just fallen silent is removed if it stays so. Admissions wait for that: as a further voter beside a
+    /// dead one, a new member would be ready although none may fail.
     fn is_removal_near(&self, current: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
         let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
         let suspects = status.peers.iter().filter(|peer| peer.silent_ticks > suspect_ticks);
         let silent = suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
         let after_timeout = Situation { silent, caught_up: current.caught_up.clone(), ..*current };
         !after_timeout.removals().is_empty()
-            || after_timeout.spared_voters().len() > current.spared_voters().len()
     }
 
     /// A member has caught up if it has the entries up to `committed`.

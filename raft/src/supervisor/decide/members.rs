@@ -80,7 +80,6 @@ impl Situation<'_> {
     pub fn removals(&self) -> Vec<Change> {
         let names = self.configuration.nodes.values().map(|member| self.name_of(member));
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
-        let mut heir = self.heir();
         let mut changes = Vec::new();
         for name in names {
             let members = self.members_named(&name);
@@ -109,7 +108,7 @@ impl Situation<'_> {
             let promoted = match successor {
                 _ if !gone.iter().any(|id| self.is_to_vote(*id)) => None,
                 Some(id) if !is_voter(&id) => Some(id),
-                Some(_) if gone.iter().any(is_voter) => heir.take(),
+                Some(moved) if gone.iter().any(is_voter) => self.heir(moved, &changes),
                 Some(_) => None,
                 None => gone.iter().find_map(|id| self.renamed_successor(*id)).filter(|id| !is_voter(id)),
             };
@@ -127,7 +126,7 @@ impl Situation<'_> {
         self.members_named(name).into_iter().rfind(is_successor).map(|(id, _)| id)
     }
 
-    fn is_at_listed_address(&self, name: &str, member: &Member) -> bool {
+    pub(super) fn is_at_listed_address(&self, name: &str, member: &Member) -> bool {
         self.list.get(name).is_none_or(|listed| overlap(listed, &member.address))
     }
 
@@ -194,15 +193,11 @@ impl Situation<'_> {
         members.filter(|(id, member)| self.silent.contains(id) && self.name_of(member).is_empty())
     }
 
-    /// The [listed learners](Self::listed_learners), if the number of voters is even, or a [spared voter](Self::spared_voters) is among them.
+    /// The [listed learners](Self::listed_learners), if the number of voters is even.
     #[cfg(feature = "node")]
     pub(crate) fn learners_that_would_add_tolerance(&self) -> Vec<NodeId> {
         let is_even = self.configuration.voters.len().is_multiple_of(2);
-        if is_even || !self.spared_voters().is_empty() {
-            self.listed_learners().collect()
-        } else {
-            Vec::new()
-        }
+        if is_even { self.listed_learners().collect() } else { Vec::new() }
     }
 
     /// The listed names and addresses without a member that answers.
@@ -439,9 +434,7 @@ mod tests {
         text(judge(configuration, silent, &[], |it| {
             let admission =
                 |(name, address): (&String, &String)| it.admission((name, address), node, NodeId(9));
-            let mut changes: Vec<Change> = it.vacancies().flat_map(admission).collect();
-            changes.extend(it.removals_for(&changes));
-            changes
+            it.admit_after_swap(it.vacancies().flat_map(admission).collect())
         }))
     }
 
@@ -501,9 +494,10 @@ mod tests {
         let cases: [(&str, &[u64], &str); 4] = [
             ("1a 2b 3b", &[3], "add 9+, remove 3"),
             // Two names are free, and one voter is displaced.
-            ("1a 2a 3a", &[3], "add 9+, add 9+, remove 3"),
+            ("1a 2a 3d", &[1], "add 9+, add 9+, remove 1"),
             ("1a 2a 3b 4b 5d", &[1, 3], "add 9+, remove 1"),
-            ("1a 2b 3b", &[], "add 9+"),
+            // It is not known yet which of the two is displaced.
+            ("1a 2b 3b", &[], ""),
         ];
         for (members, silent, expected) in cases {
             assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
@@ -512,13 +506,17 @@ mod tests {
 
     #[test]
     fn after_a_swap_of_volumes_the_heir_takes_over_the_displaced_vote_in_one_step() {
-        let cases: [(&str, &[u64], &[u64], &str); 7] = [
+        let cases: [(&str, &[u64], &[u64], &str); 9] = [
             // Two names were free, and only one gets a member.
             ("1a 2a 3a 4b+", &[3], &[], ""),
             ("1a 2a 3a 4b", &[3], &[], "remove 3"),
             ("1a 2b 3b 4c?", &[3], &[4], ""),
             ("1a 2b 3b 4c?", &[3], &[], "remove 3, promote 4"),
             ("1a 2b 3b 4c?", &[], &[], ""),
+            // Two volumes have displaced others.
+            ("1d 2d 3a 4a 5e 6b? 7c?", &[1, 3], &[], "remove 3, promote 7, remove 1, promote 6"),
+            // Another member was replaced meanwhile.
+            ("1b 2b 4c? 5a", &[1], &[], "remove 1, promote 4"),
             // The operator has promoted a successor by hand, and wants c as a learner.
             ("1a 2b 3c? 4b", &[2], &[], "remove 2"),
             ("1a 2b 3b 4b 5c?", &[3], &[], "remove 3"),
@@ -596,9 +594,6 @@ mod tests {
         let reported =
             |members| judge(&configuration(members), &[], &[], |it| it.learners_that_would_add_tolerance());
         assert_eq!(reported("1a 2b 4c?"), [NodeId(4)]);
-        judge(&configuration("1a 2a 3d 4b?"), &[1], &[], |it| {
-            assert_eq!(it.learners_that_would_add_tolerance(), [NodeId(4)]);
-        });
         for members in ["1a 2b 4c+", "1a 2b 4d?", "1a 2b 3d 4c?"] {
             assert_eq!(reported(members), [], "{members}");
         }

@@ -91,7 +91,10 @@ impl<S: Service> Operator<'_, S> {
         }
         let displaced_volume = self.pods.swap_volume(to_pod, Some(moved_volume));
         self.pods.start(to_pod);
-        self.pass(PATIENCE_NS / 2).await?;
+        // The leader may find the empty member before the displaced voter counts as silent.
+        if self.random.chance(400) {
+            self.pass(PATIENCE_NS / 2).await?;
+        }
         self.pods.start(from_pod);
         self.wait("an empty member joins", has_joined).await?;
         if self.random.chance(500) {
