@@ -320,10 +320,13 @@ fn configure(
     let config = args.node_config(log_format, member)?;
     member_id::expect_no_etcd(&config.data_dir)?;
     crate::log(config.log_format, &config.log_level);
-    match defaults {
-        // A member that has run with these settings must go on running.
-        Err(error) if member.is_some() => tracing::warn!("{error}"),
-        defaults => defaults?,
+    let allowed_names = args.etcd.check_allowed_names(&Vec::from_iter(std::env::args_os()), &config.tls);
+    for check in [defaults, allowed_names] {
+        match check {
+            // A member that has run with these settings must go on running.
+            Err(error) if member.is_some() => tracing::warn!("{error}"),
+            check => check?,
+        }
     }
     args.etcd.open_logs_and_warn(&config.tls);
     warn_about_data_dir(&config.data_dir);
@@ -344,10 +347,8 @@ pub(crate) async fn serve(args: ServeArgs, global: &GlobalArgs) -> Result<ExitCo
     // These checks need the flags as they are before the next step. Their result is judged once the member is known.
     let named_members = args.check_ids_have_effect();
     let (args, log_format) = args.with_config_file(global.log_format)?;
-    let given = Vec::from_iter(std::env::args_os());
     let defaults = named_members
-        .and_then(|()| args.etcd.check_allowed_names(&given))
-        .and_then(|()| args.check_list_and_file(&given))
+        .and_then(|()| args.check_list_and_file(&Vec::from_iter(std::env::args_os())))
         .and_then(|()| args.check_etcd_defaults());
     let args = args.after_restore()?;
     let mut stop =

@@ -75,8 +75,9 @@ fn how_to_add(name: &str, own: &str, config: &NodeConfig, has_front: bool) -> St
         ("etcdctl", "")
     };
     format!(
-        "run `{etcdctl} member remove ID` if `{etcdctl} member list` shows {name}, or for a dead member whose name it shows \
-         twice, then `{etcdctl} member add {name} --peer-urls={}`, and start it with --initial-cluster-state existing (with --config-file, in that file){warning}",
+        "run `{etcdctl} member remove ID` if `{etcdctl} member list` shows {name}, then `{etcdctl} member add {name} \
+         --peer-urls={}`, and start it with --initial-cluster-state existing (with --config-file, in that file). If the list shows a name \
+         twice, first remove the one that is dead{warning}",
         url(own, config)
     )
 }

@@ -119,11 +119,19 @@ fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
 
 /// A list of allowed certificate names becomes one flag, with commas between the names. That must not change who is allowed.
 fn check_allowed_names(key: &str, yaml: &Yaml) -> Result<(), String> {
-    for name in yaml.as_vec().into_iter().flatten() {
+    let names = match yaml {
+        Yaml::Array(names) => names.as_slice(),
+        // Up to etcd 3.5, the key has one name, and an empty one means no restriction.
+        Yaml::Null => &[],
+        Yaml::String(name) if name.is_empty() => &[],
+        name => std::slice::from_ref(name),
+    };
+    for name in names {
         let problem = match name {
             Yaml::String(name) if name.trim().is_empty() => "an empty name; give one, or leave the key out",
-            Yaml::String(name) if name.contains(',') || name.trim() != name => {
-                "a name with a comma, or with a space at an end; put the list into `allowed_names` in the file of --config instead"
+            Yaml::String(name) if name.contains(',') || name.trim() != name.trim_end_matches('\n') => {
+                "a name with a comma, or with a space at an end; write several names as a list, and put such a name into \
+                 `allowed_names` or `allowed_hosts` in the file of --config"
             }
             Yaml::String(_) => continue,
             _ => "an entry that is not a text; put each name in quotes",
@@ -235,6 +243,7 @@ mod tests {
         for (names, cause) in [
             ("['']", "an empty name"),
             ("['Doe, John']", "a comma"),
+            ("'Doe, John'", "a comma"),
             ("[' a']", "a space"),
             ("[007]", "in quotes"),
         ] {

@@ -281,12 +281,18 @@ fn the_allowed_clients_count_beside_the_file_of_etcd() {
 
 #[test]
 fn an_empty_flag_for_allowed_names_is_a_mistake_beside_an_authority() {
-    let given = ["--peer-cert-allowed-cn", ""].map(OsString::from);
-    let check = |flags| serve(flags).etcd.check_allowed_names(&given);
-    let error = check("--peer-trusted-ca-file /a").unwrap_err();
-    assert!(error.to_string().contains("--peer-cert-allowed-cn is empty"), "{error}");
-    assert!(check("--trusted-ca-file /a").is_ok());
-    assert!(check("--peer-trusted-ca-file /a --peer-cert-allowed-cn from-a-variable").is_ok());
+    let given = ["--client-cert-allowed-cn", ""].map(OsString::from);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let check = |restrictions: &str| {
+        std::fs::write(&file, format!("[tls.clients]\ncert = '/c'\nkey = '/k'\n{restrictions}")).unwrap();
+        let urls = "--listen-client-urls https://h:1 --advertise-client-urls https://h:1";
+        let args = serve(&format!("--config {} {urls}", file.path().display()));
+        args.etcd.check_allowed_names(&given, &args.node_config(None, None).unwrap().tls)
+    };
+    let error = check("ca = '/a'").unwrap_err();
+    assert!(error.to_string().contains("--client-cert-allowed-cn is empty"), "{error}");
+    assert!(check("").is_ok());
+    assert!(check("ca = '/a'\nallowed_names = ['n']").is_ok());
 }
 
 #[test]

@@ -216,15 +216,18 @@ impl EtcdArgs {
 
     /// Fails if a flag for allowed names is empty, as from a variable of a script that is not set, so that every certificate of the
     /// authority would be allowed. `given` is the command line as it was typed.
-    pub(crate) fn check_allowed_names(&self, given: &[OsString]) -> Result<(), ConfigError> {
-        let tls = &self.tls;
-        for (flag, names, authority) in [
-            ("client-cert-allowed-cn", &tls.client_cert_allowed_cn, &tls.trusted_ca_file),
-            ("client-cert-allowed-hostname", &tls.client_cert_allowed_hostname, &tls.trusted_ca_file),
-            ("peer-cert-allowed-cn", &tls.peer_cert_allowed_cn, &tls.peer_trusted_ca_file),
-            ("peer-cert-allowed-hostname", &tls.peer_cert_allowed_hostname, &tls.peer_trusted_ca_file),
+    pub(crate) fn check_allowed_names(&self, given: &[OsString], tls: &Tls) -> Result<(), ConfigError> {
+        for (flag, files) in [
+            ("client-cert-allowed-cn", &tls.clients),
+            ("client-cert-allowed-hostname", &tls.clients),
+            ("peer-cert-allowed-cn", &tls.peers),
+            ("peer-cert-allowed-hostname", &tls.peers),
         ] {
-            if authority.is_some() && names.is_none() && is_given_empty(flag, given) {
+            let is_ignored = self.config_file.is_some() && flag != "client-cert-allowed-cn";
+            let allows_all = files.as_ref().is_some_and(|it| {
+                it.ca.is_some() && it.allowed_names.is_empty() && it.allowed_hosts.is_empty()
+            });
+            if allows_all && !is_ignored && is_given_empty(flag, given) {
                 return wrong(format!(
                     "--{flag} is empty, so it restricts nothing; give a name, or leave the flag out"
                 ));
