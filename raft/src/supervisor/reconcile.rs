@@ -178,7 +178,15 @@ impl<R: Send + 'static> Rounds<'_, R> {
             self.warn_of_missing_votes(&situation);
         }
         if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
-            changes = situation.admit_after_swap(self.admissions(&situation).await);
+            let admissions = self.admissions(&situation).await;
+            if !admissions.is_empty()
+                && let Some(name) = situation.undecided_name()
+            {
+                self.warnings.insert(format!(
+                    "several voters have the name {name}, as after a swap of volumes; no voter is added until only one of them answers, and has caught up"
+                ));
+            }
+            changes = situation.without_displaced_voters(admissions);
         }
         if changes.is_empty() {
             return;

@@ -434,7 +434,7 @@ mod tests {
         text(judge(configuration, silent, &[], |it| {
             let admission =
                 |(name, address): (&String, &String)| it.admission((name, address), node, NodeId(9));
-            it.admit_after_swap(it.vacancies().flat_map(admission).collect())
+            it.without_displaced_voters(it.vacancies().flat_map(admission).collect())
         }))
     }
 
@@ -502,6 +502,8 @@ mod tests {
         for (members, silent, expected) in cases {
             assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
         }
+        let moved_one_is_behind = |it: Situation| it.undecided_name() == Some("b");
+        assert!(judge(&configuration("1a 2b 3b"), &[3], &[2], moved_one_is_behind));
     }
 
     #[test]
@@ -569,7 +571,7 @@ mod tests {
     #[test]
     fn after_a_swap_the_wait_for_a_free_name_ends() {
         // No node comes for the name c, and voter 1 is silent. The leader has just started, and remembers nothing.
-        let cases: [(&str, &[u64], &[u64], &str); 6] = [
+        let cases: [(&str, &[u64], &[u64], &str); 7] = [
             // The members; those that are overdue; those that are behind; the changes.
             ("1a 2a 3d 4b?", &[], &[], ""),
             ("1a 2a 3d 4b?", &[1], &[], "remove 1, promote 4"),
@@ -577,6 +579,8 @@ mod tests {
             ("1a 2a 3d", &[1], &[], ""),
             // The operator keeps b as a learner, and the heir is still catching up.
             ("1a 2a 3d 4b? 5c?", &[1], &[5], ""),
+            // A learner that is not listed holds nothing up.
+            ("1a 2a 3d 4b? 5x?", &[1], &[5], "remove 1, promote 4"),
             // Without a namesake, a listed voter stays for any time.
             ("1a 2c 3d 4b?", &[1], &[], ""),
         ];

@@ -6,29 +6,29 @@
 //! | case | the leader |
 //! |---|---|
 //! | The two volumes were merely swapped, and the displaced one will start as `c`. | [spares](Situation::is_spared_after_swap) its voter while any listed name is free |
-//! | An empty node waits at a free name. | adds it as a joining learner, and [removes a displaced voter](Situation::admit_after_swap) in the same change |
+//! | An empty node waits at a name without any member. | adds it as a joining learner, and [removes a displaced voter](Situation::without_displaced_voters) in the same change |
 //! | An empty `c` had become a learner before, to replace the volume that has now returned as `a`. | gives this [heir](Situation::heir) the displaced vote when no name is free any more, or [after a time limit](Situation::overdue_replacement) |
 //!
-//! These rules read only the configuration, the list and who is silent. So a new leader goes on with them, though it begins the time
-//! limit again.
+//! These rules read only the configuration, the list and how the members answer. So a new leader goes on with them, though it begins
+//! the time limit again.
 
 #[cfg(feature = "node")]
 use std::collections::BTreeSet;
 
 use super::Situation;
 #[cfg(feature = "node")]
-use crate::core::Change;
-use crate::core::NodeId;
+use crate::core::Member;
+use crate::core::{Change, NodeId};
 
 impl Situation<'_> {
-    /// Whether a silent member and its successor of the same name both vote, while another listed name is free.
+    /// Whether a silent member and the `moved` one of the same name both vote, while another listed name is free.
     ///
     /// The silent one may yet start under the free name, so the cluster must not shrink. An even number of voters may shrink, because
     /// that lowers the quorum.
-    pub(super) fn is_spared_after_swap(&self, silent: NodeId, successor: NodeId) -> bool {
+    pub(super) fn is_spared_after_swap(&self, silent: NodeId, moved: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)
-            && voters.contains(&successor)
+            && voters.contains(&moved)
             && !voters.len().is_multiple_of(2)
             && self.list.keys().any(|name| self.is_free(name))
             && !crate::mutant!("moved-voter-succeeds")
@@ -40,38 +40,67 @@ impl Situation<'_> {
         !self.members_named(name).iter().any(|(id, _)| holds_it(id))
     }
 
-    /// Completes the changes that add new members. A joining learner gets a vote by itself. Beside a displaced voter, it would then be
-    /// ready although no member may fail. So:
-    ///
-    /// - Each joining learner comes with the removal of one displaced voter. Removing a silent voter never costs the quorum.
-    /// - No joining learner is added while two voters have the same name and address, and neither counts as silent yet. That lasts some
-    ///   election timeouts after a quick swap, or after an election.
+    /// A listed name that several voters have, while it is not known yet which of them remains. That is known once one has caught up
+    /// at the listed address, and no other that may answer is there. It takes some election timeouts after a quick swap, or an election.
     #[cfg(feature = "node")]
-    pub(crate) fn admit_after_swap(&self, mut admissions: Vec<Change>) -> Vec<Change> {
-        let is_joining = |change: &Change| matches!(change, Change::AddLearner { joining: true, .. });
+    pub(crate) fn undecided_name(&self) -> Option<&str> {
+        let is_undecided = |name: &&String| {
+            let voters = self.voters_named(name);
+            let may_answer = |(id, member): &&(NodeId, &Member)| {
+                !self.silent.contains(id) && self.is_at_listed_address(name, member)
+            };
+            match Vec::from_iter(voters.iter().filter(may_answer))[..] {
+                [] => false,
+                [(only, _)] => {
+                    !self.caught_up.contains(only) && voters.iter().any(|(id, _)| self.silent.contains(id))
+                }
+                _ => true,
+            }
+        };
+        let name = self.list.keys().find(is_undecided)?;
+        (!crate::mutant!("heal-joins-before-silence")).then_some(name)
+    }
+
+    /// The silent voters whose name another voter has, which has caught up at the listed address.
+    #[cfg(feature = "node")]
+    fn displaced_voters(&self) -> Vec<NodeId> {
         let mut displaced = Vec::new();
         for name in self.list.keys() {
-            let mut voters = self.members_named(name);
-            voters.retain(|(id, _)| self.configuration.voters.contains(id));
-            let (silent, mut others): (Vec<_>, Vec<_>) =
-                voters.into_iter().partition(|(id, _)| self.silent.contains(id));
-            others.retain(|(_, member)| self.is_at_listed_address(name, member));
-            match others.len() {
-                0 => {}
-                1 => displaced.extend(silent.into_iter().map(|(id, _)| id)),
-                _ if crate::mutant!("heal-joins-before-silence") => {}
-                _ => admissions.retain(|change| !is_joining(change)),
+            if self.successor_named(name).is_some_and(|moved| self.configuration.voters.contains(&moved)) {
+                let voters = self.voters_named(name).into_iter().map(|(id, _)| id);
+                displaced.extend(voters.filter(|id| self.silent.contains(id)));
             }
+        }
+        displaced
+    }
+
+    #[cfg(feature = "node")]
+    fn voters_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
+        let mut members = self.members_named(name);
+        members.retain(|(id, _)| self.configuration.voters.contains(id));
+        members
+    }
+
+    /// Adds the removal of one displaced voter to each admission of a joining learner. Drops those admissions while a name is
+    /// [undecided](Self::undecided_name).
+    ///
+    /// A joining learner gets a vote by itself. If the dead voter stayed, the new member would report ready while one more failure
+    /// would still stop writes. The price is that the displaced volume can then return only as a new member.
+    #[cfg(feature = "node")]
+    pub(crate) fn without_displaced_voters(&self, mut admissions: Vec<Change>) -> Vec<Change> {
+        let is_joining = |change: &Change| matches!(change, Change::AddLearner { joining: true, .. });
+        if self.undecided_name().is_some() {
+            admissions.retain(|change| !is_joining(change));
         }
         if !crate::mutant!("heal-joins-beside-displaced") {
             let joining = admissions.iter().filter(|change| is_joining(change)).count();
-            admissions.extend(displaced.into_iter().take(joining).map(Change::Remove));
+            admissions.extend(self.displaced_voters().into_iter().take(joining).map(Change::Remove));
         }
         admissions
     }
 
-    /// The learner that takes over the vote that `moved` has displaced, so that the number of voters stays odd. `planned` are the other
-    /// changes of this step, whose learners are taken.
+    /// The learner that takes over the vote that `moved` has displaced, so that the number of voters stays odd. Skips learners that
+    /// `planned` already promotes.
     ///
     /// The configuration does not say why a member is a learner. But an heir was added to replace `moved`, so it has a higher id. Of
     /// several, this takes the newest. A learner at the address of a renamed voter replaces that one instead.
@@ -91,14 +120,15 @@ impl Situation<'_> {
     /// Otherwise a listed name that never starts would keep a dead voter beside a learner, and the next failure would stop all writes.
     #[cfg(feature = "node")]
     pub(crate) fn overdue_replacement(&self, overdue: &BTreeSet<NodeId>) -> Vec<Change> {
-        // That learner may be the true heir, and an older one the operator's.
-        let is_catching_up = |id: &NodeId| !self.caught_up.contains(id) && !self.silent.contains(id);
-        if self.configuration.learners.iter().any(is_catching_up) || crate::mutant!("heal-awaits-free-name") {
+        if crate::mutant!("heal-awaits-free-name") {
             return Vec::new();
         }
         for name in self.list.keys() {
             let Some(moved) = self.successor_named(name) else { continue };
             let Some(heir) = self.heir(moved, &[]) else { continue };
+            if self.is_newer_learner_catching_up(heir) {
+                continue;
+            }
             for (id, _) in self.members_named(name) {
                 if overdue.contains(&id) && self.is_spared_after_swap(id, moved) {
                     return vec![Change::Remove(id), Change::Promote(heir)];
@@ -106,5 +136,17 @@ impl Situation<'_> {
             }
         }
         Vec::new()
+    }
+
+    /// Such a learner may be the true heir, and `than` one that the operator keeps.
+    #[cfg(feature = "node")]
+    fn is_newer_learner_catching_up(&self, than: NodeId) -> bool {
+        self.list.keys().any(|name| match self.members_named(name)[..] {
+            [(id, _)] => {
+                let is_catching_up = !self.caught_up.contains(&id) && !self.silent.contains(&id);
+                id > than && self.configuration.learners.contains(&id) && is_catching_up
+            }
+            _ => false,
+        })
     }
 }

@@ -142,7 +142,7 @@ impl<S: Service> Operator<'_, S> {
             Act::ForceOne => self.force_one().await,
             Act::ShortList => self.short_list().await,
             Act::MisspellList => self.misspell_list().await,
-            Act::CopyName => self.copy_name().await,
+            Act::CopyName => self.confuse_members().await,
             Act::CopyVolume => self.copy_volume().await,
             Act::CopyRecovered => self.copy_recovered().await,
             Act::OldOnlyVoter => self.old_only_voter().await,

@@ -42,7 +42,7 @@ impl<S: Service> Operator<'_, S> {
     }
 
     /// Makes one of the three mistakes of this file.
-    pub(super) async fn copy_name(&mut self) -> Result<(), Failure> {
+    pub(super) async fn confuse_members(&mut self) -> Result<(), Failure> {
         if Random::stream(self.context.seed, "a swap beside a free name").chance(300) {
             self.displace_beside_free_name().await
         } else if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
@@ -91,7 +91,7 @@ impl<S: Service> Operator<'_, S> {
         }
         let displaced_volume = self.pods.swap_volume(to_pod, Some(moved_volume));
         self.pods.start(to_pod);
-        // The leader may find the empty member before the displaced voter counts as silent.
+        // Sometimes wait until the displaced voter counts as silent. Otherwise the leader finds the empty member first.
         if self.random.chance(400) {
             self.pass(PATIENCE_NS / 2).await?;
         }
