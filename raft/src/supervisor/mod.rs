@@ -18,7 +18,8 @@
 //! | `original` | asks at an only voter's recorded address whether this directory is a copy |
 //! | `quarantine` | moves the files of a removed member aside |
 //! | `space_wait` | lets a marker or a quarantine wait for disk space |
-//! | `reconcile`, `growth` | with self-healing: the leader's changes of members, and readiness while the cluster is too small |
+//! | `reconcile` | with self-healing: the leader's changes of members |
+//! | `growth`, `unreached_voters` | with self-healing: readiness while the cluster is too small, or a replaced voter still counts |
 //!
 //! # Self-healing
 //!
@@ -56,6 +57,7 @@ mod recover;
 mod run;
 mod space_wait;
 mod twins;
+mod unreached_voters;
 mod waiting_log;
 
 use std::io;

@@ -504,6 +504,9 @@ mod tests {
         }
         let moved_one_is_behind = |it: Situation| it.undecided_name() == Some("b");
         assert!(judge(&configuration("1a 2b 3b"), &[3], &[2], moved_one_is_behind));
+        let mut with_new_address = configuration("1a 2b 3b");
+        with_new_address.nodes.get_mut(&NodeId(2)).unwrap().address = "former:1".to_owned();
+        assert!(judge(&with_new_address, &[], &[2], |it| it.undecided_name() == Some("b")));
     }
 
     #[test]

@@ -40,22 +40,18 @@ impl Situation<'_> {
         !self.members_named(name).iter().any(|(id, _)| holds_it(id))
     }
 
-    /// A listed name that several voters have, while it is not known yet which of them remains. That is known once one has caught up
-    /// at the listed address, and no other that may answer is there. It takes some election timeouts after a quick swap, or an election.
+    /// A listed name that several voters have, while it is not known yet which of them remains: one is neither silent nor caught up, or
+    /// two at the listed address are not silent. That lasts some election timeouts after a quick swap, or after an election.
     #[cfg(feature = "node")]
     pub(crate) fn undecided_name(&self) -> Option<&str> {
         let is_undecided = |name: &&String| {
-            let voters = self.voters_named(name);
-            let may_answer = |(id, member): &&(NodeId, &Member)| {
-                !self.silent.contains(id) && self.is_at_listed_address(name, member)
-            };
-            match Vec::from_iter(voters.iter().filter(may_answer))[..] {
-                [] => false,
-                [(only, _)] => {
-                    !self.caught_up.contains(only) && voters.iter().any(|(id, _)| self.silent.contains(id))
-                }
-                _ => true,
+            let mut voters = self.voters_named(name);
+            if voters.len() < 2 {
+                return false;
             }
+            voters.retain(|(id, _)| !self.silent.contains(id));
+            let at_address = voters.iter().filter(|(_, member)| self.is_at_listed_address(name, member));
+            voters.iter().any(|(id, _)| !self.caught_up.contains(id)) || at_address.count() > 1
         };
         let name = self.list.keys().find(is_undecided)?;
         (!crate::mutant!("heal-joins-before-silence")).then_some(name)

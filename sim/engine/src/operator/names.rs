@@ -6,6 +6,8 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
+const FOURTH_POD: usize = 3;
+
 impl<S: Service> Operator<'_, S> {
     /// A member moves to the pod of one that is down, with or without its name. The list may say so, and give the other one the free address.
     /// Then both return, or an empty member takes the free name.
@@ -41,10 +43,12 @@ impl<S: Service> Operator<'_, S> {
         self.expect_voters(before, "a listed member without a successor stays")
     }
 
-    /// Makes one of the three mistakes of this file.
+    /// Makes one of the mistakes of this file.
     pub(super) async fn confuse_members(&mut self) -> Result<(), Failure> {
         if Random::stream(self.context.seed, "a swap beside a free name").chance(300) {
             self.displace_beside_free_name().await
+        } else if Random::stream(self.context.seed, "a replacement with another name").chance(200) {
+            self.replace_with_other_name().await
         } else if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
             self.take_address().await
         } else {
@@ -74,11 +78,7 @@ impl<S: Service> Operator<'_, S> {
     /// A volume is mounted in the place of another, and an empty member takes the name that this frees. A fourth pod is listed, but
     /// does not run. The displaced volume is lost, or starts there late.
     async fn displace_beside_free_name(&mut self) -> Result<(), Failure> {
-        const FOURTH_POD: usize = 3;
-        if self.size > 3 {
-            self.shrink().await?;
-            self.settle().await?;
-        }
+        self.shrink_to_three().await?;
         let &[from_pod, to_pod, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
         (0..=FOURTH_POD).for_each(|pod| self.pods.set_list(pod, pods::list(FOURTH_POD + 1)));
         let moved_volume = self.pods.swap_volume(from_pod, None);
@@ -122,5 +122,42 @@ impl<S: Service> Operator<'_, S> {
             return Err(Failure::new(READY, self.describe()));
         }
         self.spread_list(3).await
+    }
+
+    /// The list names a fourth pod in place of another one, which stops just when the leader has added the new member.
+    async fn replace_with_other_name(&mut self) -> Result<(), Failure> {
+        self.shrink_to_three().await?;
+        let &[replaced, witness, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
+        let replaced_id = self.pods.raft(replaced).map(|raft| raft.id());
+        let mut list = pods::list(FOURTH_POD + 1);
+        list.remove(&pods::name(replaced));
+        (0..=FOURTH_POD).for_each(|pod| self.pods.set_list(pod, list.clone()));
+        self.wipe(&[FOURTH_POD]);
+        self.pods.start(FOURTH_POD);
+        let configuration = |pod| Some(self.pods.raft(pod)?.membership().borrow().configuration.clone());
+        let is_added = || configuration(witness).is_some_and(|it| it.members().len() > 3);
+        self.wait("an empty member joins", is_added).await?;
+        // Otherwise the new member may have reached it, and cannot know of its end at once.
+        let stops_first = self.pods.raft(FOURTH_POD).is_none();
+        self.pods.stop(replaced);
+
+        self.wait(READY, || self.pods.configure(FOURTH_POD, |it| it.is_ready)).await?;
+        let still_votes =
+            configuration(FOURTH_POD).zip(replaced_id).is_some_and(|(it, id)| it.voters.contains(&id));
+        if stops_first && still_votes {
+            return Err(Failure::new(READY, self.describe()));
+        }
+        self.spread_list(FOURTH_POD + 1).await?;
+        self.start_all();
+        self.settle().await?;
+        self.shrink().await
+    }
+
+    async fn shrink_to_three(&mut self) -> Result<(), Failure> {
+        if self.size > 3 {
+            self.shrink().await?;
+            self.settle().await?;
+        }
+        Ok(())
     }
 }
