@@ -17,6 +17,7 @@ use kv::server::memory::Pool;
 use kv::server::{Api, FrontEnd, Port};
 use raft::clock::BoxFuture;
 use raft::net::{BoxStream, FilteredStream, Remote};
+use tonic::Status;
 use tonic::body::Body;
 
 use super::h2_repair::{HEADERS_BYTES_MAX, repaired};
@@ -29,6 +30,7 @@ use crate::monitoring::metrics::Metrics;
 use crate::monitoring::probes::Probes;
 use crate::services::grpc::requests::{call_bytes, no_room};
 use crate::services::grpc::responses::{self, REPORT_BYTES};
+use crate::services::grpc::stream::CutShort;
 use crate::services::{Connection, ServiceOptions, Services};
 use crate::{CertificateName, Options};
 
@@ -226,6 +228,11 @@ fn connection_builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
+/// hyper resets the stream of a body that fails. gRPC clients take `REFUSED_STREAM` for `Unavailable`.
+fn reason_of_reset(status: Status) -> Box<dyn std::error::Error + Send + Sync> {
+    if CutShort::is_on(&status) { h2::Error::from(h2::Reason::REFUSED_STREAM).into() } else { status.into() }
+}
+
 /// Keeps a value until a response is sent.
 fn until_sent(active: Option<impl Send + 'static>, response: Response<Body>) -> Response<Body> {
     let Some(active) = active else { return response };
@@ -275,7 +282,11 @@ impl FrontEnd for Server {
                     response
                 })
                 .flatten();
-                response.map(move |response| Ok::<_, Infallible>(until_sent(active, response)))
+                response.map(move |response| {
+                    Ok::<_, Infallible>(
+                        until_sent(active, response).map(|body| body.map_err(reason_of_reset)),
+                    )
+                })
             });
             let builder = connection_builder();
             let mut connection =

@@ -14,7 +14,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::grpc::stream::body_of;
+use super::grpc::stream::{CutShort, body_of};
 use super::grpc::unary;
 use super::resources::Resources;
 use crate::messages::error::status;
@@ -67,7 +67,7 @@ fn in_parts(mut response: pb::RangeResponse, parts: RangeParts) -> Result<Respon
     let bytes = head.len() + parts.bytes() + tail.len();
     let head = [&unary::prefix(bytes)?[..], &head].concat();
     let pairs = stream::try_unfold((parts.bytes(), parts), |(left, mut parts)| async move {
-        let pairs = parts.next().await.map_err(|error| status(&error))?;
+        let pairs = parts.next().await.map_err(|error| CutShort::mark(status(&error)))?;
         let part = pairs
             .map(|it| pb::RangeResponse { kvs: convert::pairs(it), ..Default::default() }.encode_to_vec());
         match part {

@@ -1,5 +1,6 @@
 //! Answers to `Range` that are sent in parts.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -74,6 +75,40 @@ impl Blocking for CountedRanges {
     fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
         if name == "ranges" { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
     }
+}
+
+/// Stands in for threads that stop after some jobs.
+#[derive(Clone, Default)]
+struct StoppingRanges(Arc<AtomicUsize>);
+
+impl Worker for StoppingRanges {
+    fn submit(&self, job: Job) {
+        if self.0.fetch_add(1, Ordering::Relaxed) < 4 {
+            job();
+        }
+    }
+}
+
+impl Blocking for StoppingRanges {
+    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
+        if name == "ranges" { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
+    }
+}
+
+#[test]
+fn a_client_may_retry_a_large_range_that_fails_halfway() {
+    run(async {
+        let cluster = Cluster::start_on(Arc::new(StoppingRanges::default())).await;
+        let mut kv = KvClient::new(cluster.channel(1)).max_decoding_message_size(usize::MAX);
+        for number in 10..18 {
+            kv.put(put(format!("k{number}"), 1 << 20)).await.unwrap();
+        }
+        let status = kv.range(all()).await.map(drop).unwrap_err();
+        // gRPC maps this reason to `Unavailable`. tonic does so only with its default features, which the tests lack.
+        let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
+        let reason = causes.find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason());
+        assert_eq!(reason, Some(h2::Reason::REFUSED_STREAM), "{status}");
+    });
 }
 
 #[test]

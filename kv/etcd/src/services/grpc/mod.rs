@@ -4,7 +4,7 @@
 pub(crate) mod deadline;
 pub(crate) mod requests;
 pub(crate) mod responses;
-pub(super) mod stream;
+pub(crate) mod stream;
 pub(super) mod traffic;
 pub(super) mod txn_size;
 pub(crate) mod unary;

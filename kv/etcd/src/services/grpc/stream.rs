@@ -1,5 +1,7 @@
 //! Streams of responses: their framing, and their end when this member can no longer serve them.
 
+use std::error::Error as _;
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -12,8 +14,8 @@ use kv::internal::until_stranded;
 use kv::server::Api;
 use kv::server::memory::Pool;
 use prost::Message;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::{responses, unary};
 use crate::messages::error::Error;
@@ -65,12 +67,38 @@ pub(crate) fn frame(api: &Api, message: &impl Message) -> Result<Bytes, Status> 
     Ok(responses::charged(unary::with_prefix(message, bytes)?, charge))
 }
 
-/// A body with these bytes, and then the status.
+/// Marks the error of a read that fails in the middle of a message, and that its client should repeat.
+///
+/// Most clients ignore the status after half a message, and report an internal error, which they do not retry. So the stream is reset
+/// instead. They take that for `Unavailable`.
+#[derive(Debug, thiserror::Error)]
+#[error("a read has failed in the middle of its answer")]
+pub(crate) struct CutShort;
+
+impl CutShort {
+    /// A retry helps if this member cannot serve now, or the revision is compacted. Other errors keep their text, for the clients that
+    /// show it.
+    pub(crate) fn mark(mut status: Status) -> Status {
+        if matches!(status.code(), Code::Unavailable | Code::OutOfRange) {
+            status.set_source(Arc::new(Self));
+        }
+        status
+    }
+
+    pub(crate) fn is_on(status: &Status) -> bool {
+        status.source().is_some_and(|source| source.is::<Self>())
+    }
+}
+
+/// A body with these bytes, and then the status. It fails instead if the status is [`CutShort`].
 pub(crate) fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let mut trailers = HeaderMap::new();
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let frames = data.map_ok(Frame::data);
     let frames = frames.chain(stream::once(future::ok(Frame::trailers(trailers)))).or_else(|status| {
+        if CutShort::is_on(&status) {
+            return future::err(status);
+        }
         let mut trailers = HeaderMap::new();
         future::ready(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
     });
