@@ -115,6 +115,8 @@ fn of_address(
 ) -> Option<Concern> {
     // Of a member and its successor, the older one has lost its data.
     let there = configuration.nodes.iter().find(|(_, member)| overlap(&member.address, address));
+    // A new member that catches up is not in its own configuration yet. The addresses there may be long out of date.
+    let knows_addresses = running.iter().all(|id| configuration.nodes.contains_key(id));
     let (kind, text) = match (found.cluster, there) {
         (Some(other), _) if other != cluster => (
             ConcernKind::SecondCluster,
@@ -124,7 +126,8 @@ fn of_address(
             ),
         ),
         (Some(_), Some((id, _)))
-            if running.contains(&found.member)
+            if knows_addresses
+                && running.contains(&found.member)
                 && configuration
                     .nodes
                     .get(&found.member)
@@ -237,6 +240,7 @@ mod tests {
             of_address((7, &configuration(), running), "b:1", &found).map(|it| it.member)
         };
         assert_eq!((judge(&[NodeId(1)]), judge(&[])), (Some(Some(2)), None));
+        assert_eq!(judge(&[NodeId(1), NodeId(5)]), None, "node 5 is new, and has an old configuration");
     }
 
     #[test]
