@@ -216,7 +216,7 @@ impl Node {
     pub async fn started(&self) {
         let has_role = |api: &Api| {
             let votes_or_waits = api.service.vote_obstacle().is_none() || api.awaits_promotion();
-            votes_or_waits && api.service.move_obstacle().is_none()
+            votes_or_waits && api.service.move_obstacle().is_none() && !api.service.awaits_unreached_voter()
         };
         self.caught_up(has_role).await;
     }

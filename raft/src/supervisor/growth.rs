@@ -28,7 +28,7 @@ use crate::supervisor::decide::{self, List, LocalState, Step, View, WritePause};
 use crate::transport::Reach;
 
 /// The fewest voters of which one may fail.
-const REDUNDANT_VOTERS: usize = 3;
+pub(super) const REDUNDANT_VOTERS: usize = 3;
 
 /// Several times as long as it takes to add a listed member that runs.
 const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
@@ -61,9 +61,14 @@ impl VoterTarget {
         if is_growing {
             return Some("too few of the listed members vote; start the others, or take them off the list");
         }
-        self.reached
-            .lacks_a_voter_of(configuration)
+        self.awaits_unreached_voter(configuration)
             .then_some("this member is new, and does not reach every voter yet")
+    }
+
+    /// Whether the member has just joined, and does not reach every voter yet. That ends by itself.
+    #[must_use]
+    pub fn awaits_unreached_voter(&self, configuration: &Configuration) -> bool {
+        self.reached.lacks_a_voter_of(configuration)
     }
 
     /// Whether the member must not take writes as the leader of this configuration.

@@ -187,6 +187,9 @@ impl<R: Send + 'static> Rounds<'_, R> {
                 ));
             }
             changes = situation.without_displaced_voters(admissions);
+            if self.has_leaving_voter_just_stopped(&changes, &situation, &starting).await {
+                return;
+            }
         }
         if changes.is_empty() {
             return;
@@ -245,6 +248,32 @@ impl<R: Send + 'static> Rounds<'_, R> {
         let silent = suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
         let after_timeout = Situation { silent, caught_up: current.caught_up.clone(), ..*current };
         !after_timeout.removals().is_empty()
+    }
+
+    /// An operator replaces a member by stopping it, and starting one with another name at once. The leader then finds the new node
+    /// before it notices any silence. So if `changes` add a joining learner, and some voter would be removed if it fell silent, this waits
+    /// until that would show.
+    async fn has_leaving_voter_just_stopped(
+        &self,
+        changes: &[Change],
+        current: &Situation<'_>,
+        starting: &BTreeSet<NodeId>,
+    ) -> bool {
+        if !changes.iter().any(|change| matches!(change, Change::AddLearner { joining: true, .. })) {
+            return false;
+        }
+        let mut others = current.configuration.voters.clone();
+        others.remove(&self.raft.id());
+        let if_all_fell_silent =
+            Situation { silent: others, caught_up: current.caught_up.clone(), ..*current };
+        if if_all_fell_silent.removals().is_empty() || crate::mutant!("heal-joins-beside-stopped") {
+            return false;
+        }
+        let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
+        clock::sleep(&*self.supervisor.clock, self.supervisor.tick.saturating_mul(suspect_ticks) + PAUSE)
+            .await;
+        let status = self.raft.status().await;
+        status.is_none_or(|status| self.is_removal_near(current, &status.core, starting))
     }
 
     /// A member has caught up if it has the entries up to `committed`.

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use super::growth::REDUNDANT_VOTERS;
 use super::{PAUSE, Supervisor, lock};
 use crate::clock;
 use crate::core::{Configuration, NodeId};
@@ -26,8 +27,10 @@ impl ReachedMembers {
         *lock(&self.0) = joins.then(BTreeSet::new);
     }
 
+    /// A smaller cluster had at most two voters before. Both were needed to add this member, so neither was dead.
     pub(super) fn lacks_a_voter_of(&self, configuration: &Configuration) -> bool {
-        lock(&self.0).as_ref().is_some_and(|reached| !configuration.voters.is_subset(reached))
+        configuration.voters.len() > REDUNDANT_VOTERS
+            && lock(&self.0).as_ref().is_some_and(|reached| !configuration.voters.is_subset(reached))
             && !crate::mutant!("ready-beside-dead-voter")
     }
 
@@ -67,10 +70,11 @@ mod tests {
         for joins in [true, false] {
             let reached = ReachedMembers::default();
             reached.reset(joins);
-            assert_eq!(reached.lacks_a_voter_of(&of_voters(3)), joins);
-            reached.update((1..=3).map(NodeId).collect());
             assert!(!reached.lacks_a_voter_of(&of_voters(3)));
             assert_eq!(reached.lacks_a_voter_of(&of_voters(4)), joins);
+            reached.update((1..=4).map(NodeId).collect());
+            assert!(!reached.lacks_a_voter_of(&of_voters(4)));
+            assert_eq!(reached.lacks_a_voter_of(&of_voters(5)), joins);
         }
     }
 }

@@ -214,6 +214,11 @@ impl Service {
         self.voter_target.get()?.obstacle(&self.local.node()?.membership.borrow().configuration)
     }
 
+    pub(crate) fn awaits_unreached_voter(&self) -> bool {
+        let (Some(target), Some(node)) = (self.voter_target.get(), self.local.node()) else { return false };
+        target.awaits_unreached_voter(&node.membership.borrow().configuration)
+    }
+
     /// Until the move is recorded, a new member would get this member's old address.
     pub(crate) fn move_obstacle(&self) -> Option<&'static str> {
         let has_moved = self.has_unrecorded_move.load(Ordering::Relaxed);

@@ -124,7 +124,7 @@ impl<S: Service> Operator<'_, S> {
         self.spread_list(3).await
     }
 
-    /// The list names a fourth pod in place of another one, which stops just when the leader has added the new member.
+    /// The list names a fourth pod in place of another one, which stops just before the new one starts, or just when it is added.
     async fn replace_with_other_name(&mut self) -> Result<(), Failure> {
         self.shrink_to_three().await?;
         let &[replaced, witness, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
@@ -133,18 +133,33 @@ impl<S: Service> Operator<'_, S> {
         list.remove(&pods::name(replaced));
         (0..=FOURTH_POD).for_each(|pod| self.pods.set_list(pod, list.clone()));
         self.wipe(&[FOURTH_POD]);
+        let stops_before = self.random.chance(500);
+        if stops_before {
+            // The leader already looks for the new member.
+            self.pass_up_to(2 * SECOND).await?;
+            self.pods.stop(replaced);
+        }
         self.pods.start(FOURTH_POD);
         let configuration = |pod| Some(self.pods.raft(pod)?.membership().borrow().configuration.clone());
-        let is_added = || configuration(witness).is_some_and(|it| it.members().len() > 3);
+        let is_added = || {
+            configuration(witness)
+                .is_some_and(|it| it.nodes.values().any(|it| it.address == list[&pods::name(FOURTH_POD)]))
+        };
         self.wait("an empty member joins", is_added).await?;
+        let still_votes =
+            |pod| configuration(pod).zip(replaced_id).is_some_and(|(it, id)| it.voters.contains(&id));
+        if stops_before && still_votes(witness) {
+            return Err(Failure::new(
+                "a stopped member is removed before its replacement is added",
+                self.describe(),
+            ));
+        }
         // Otherwise the new member may have reached it, and cannot know of its end at once.
         let stops_first = self.pods.raft(FOURTH_POD).is_none();
         self.pods.stop(replaced);
 
         self.wait(READY, || self.pods.configure(FOURTH_POD, |it| it.is_ready)).await?;
-        let still_votes =
-            configuration(FOURTH_POD).zip(replaced_id).is_some_and(|(it, id)| it.voters.contains(&id));
-        if stops_first && still_votes {
+        if stops_first && still_votes(FOURTH_POD) {
             return Err(Failure::new(READY, self.describe()));
         }
         self.spread_list(FOURTH_POD + 1).await?;
