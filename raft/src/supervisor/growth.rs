@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use super::unreached_voters::ReachedMembers;
-use super::{PAUSE, Supervisor, at, lock};
+use super::{PAUSE, REDUNDANT_VOTERS, Supervisor, at, lock};
 use crate::address::overlap;
 use crate::clock::{self, Monotonic};
 use crate::core::{Configuration, NodeId};
@@ -26,9 +26,6 @@ use crate::node::election_hold::ElectionHold;
 use crate::node::{Membership, RaftHandle, StartError};
 use crate::supervisor::decide::{self, List, LocalState, Step, View, WritePause};
 use crate::transport::Reach;
-
-/// The fewest voters of which one may fail.
-pub(super) const REDUNDANT_VOTERS: usize = 3;
 
 /// Several times as long as it takes to add a listed member that runs.
 const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);

@@ -89,6 +89,9 @@ use space_wait::when_space_allows;
 /// The time between two rounds of probes, while the member does not run.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// The fewest voters of which one may fail.
+const REDUNDANT_VOTERS: usize = 3;
+
 /// How long a listener that was dropped gets to close its port.
 pub(crate) const CLOSE_PAUSE: Duration = Duration::from_millis(25);
 

@@ -245,9 +245,8 @@ impl<R: Send + 'static> Rounds<'_, R> {
     fn is_removal_near(&self, current: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
         let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
         let suspects = status.peers.iter().filter(|peer| peer.silent_ticks > suspect_ticks);
-        let silent = suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect();
-        let after_timeout = Situation { silent, caught_up: current.caught_up.clone(), ..*current };
-        !after_timeout.removals().is_empty()
+        current
+            .would_remove_any_of(suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect())
     }
 
     /// An operator replaces a member by stopping it, and starting one with another name at once. The leader then finds the new node
@@ -264,9 +263,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
         let mut others = current.configuration.voters.clone();
         others.remove(&self.raft.id());
-        let if_all_fell_silent =
-            Situation { silent: others, caught_up: current.caught_up.clone(), ..*current };
-        if if_all_fell_silent.removals().is_empty() || crate::mutant!("heal-joins-beside-stopped") {
+        if !current.would_remove_any_of(others) || crate::mutant!("heal-joins-beside-stopped") {
             return false;
         }
         let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;

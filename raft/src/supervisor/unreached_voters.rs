@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-use super::growth::REDUNDANT_VOTERS;
-use super::{PAUSE, Supervisor, lock};
+use super::{PAUSE, REDUNDANT_VOTERS, Supervisor, lock};
 use crate::clock;
 use crate::core::{Configuration, NodeId};
 use crate::node::RaftHandle;

@@ -117,6 +117,14 @@ impl Situation<'_> {
         changes
     }
 
+    /// Whether there would be [removals](Self::removals) if these members were the silent ones.
+    #[cfg(feature = "node")]
+    pub(crate) fn would_remove_any_of(&self, silent: BTreeSet<NodeId>) -> bool {
+        // In an idle cluster, a member that has just stopped still has the whole log. It would count as its own successor.
+        let caught_up = self.caught_up.difference(&silent).copied().collect();
+        !Situation { silent, caught_up, ..*self }.removals().is_empty()
+    }
+
     /// The newest member of this name that has caught up. One at another address than the listed one may only have a copied name.
     pub(super) fn successor_named(&self, name: &str) -> Option<NodeId> {
         let is_successor = |(id, member): &(NodeId, &Member)| {
@@ -337,6 +345,14 @@ mod tests {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
         }
+    }
+
+    #[test]
+    fn the_removal_of_an_unlisted_voter_is_foreseen_while_it_still_has_the_whole_log() {
+        let would_remove = |id| {
+            judge(&configuration("1a 2b 3d"), &[], &[], |it| it.would_remove_any_of([NodeId(id)].into()))
+        };
+        assert!(would_remove(3) && !would_remove(2));
     }
 
     #[test]
