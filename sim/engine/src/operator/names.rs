@@ -1,5 +1,7 @@
 //! The steps of an operator who gives a member the name, the address or the volume of another.
 
+use raft::core::NodeId;
+
 use super::growth::READY;
 use super::{Operator, PATIENCE_NS, Service, pods};
 use crate::random::Random;
@@ -48,7 +50,7 @@ impl<S: Service> Operator<'_, S> {
         if Random::stream(self.context.seed, "a swap beside a free name").chance(300) {
             self.displace_beside_free_name().await
         } else if Random::stream(self.context.seed, "a replacement with another name").chance(200) {
-            self.replace_with_other_name().await
+            self.join_beside_stopped_voter().await
         } else if Random::stream(self.context.seed, "a move to another member's address").chance(500) {
             self.take_address().await
         } else {
@@ -124,43 +126,54 @@ impl<S: Service> Operator<'_, S> {
         self.spread_list(3).await
     }
 
-    /// The list names a fourth pod in place of another one, which stops just before the new one starts, or just when it is added.
-    async fn replace_with_other_name(&mut self) -> Result<(), Failure> {
+    /// A fourth pod is listed. Another one stops just before the new one starts, or just when it is added.
+    async fn join_beside_stopped_voter(&mut self) -> Result<(), Failure> {
         self.shrink_to_three().await?;
-        let &[replaced, witness, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
-        let replaced_id = self.pods.raft(replaced).map(|raft| raft.id());
+        let &[stopped, witness, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
+        let stopped_id = self.pods.raft(stopped).map(|raft| raft.id());
         let mut list = pods::list(FOURTH_POD + 1);
-        list.remove(&pods::name(replaced));
+        let stopped_address = list.remove(&pods::name(stopped)).expect("it was listed");
+        // The leader never removes a stopped voter whose address is listed, under its own name or under another.
+        let keeps_address = Random::stream(self.context.seed, "a stopped voter stays").chance(400);
+        if keeps_address {
+            let name = if self.random.chance(500) { stopped } else { FOURTH_POD + 1 };
+            list.insert(pods::name(name), stopped_address);
+        }
         (0..=FOURTH_POD).for_each(|pod| self.pods.set_list(pod, list.clone()));
         self.wipe(&[FOURTH_POD]);
-        let stops_before = self.random.chance(500);
-        if stops_before {
+        if self.random.chance(500) {
             // The leader already looks for the new member.
             self.pass_up_to(2 * SECOND).await?;
-            self.pods.stop(replaced);
+            self.pods.stop(stopped);
         }
         self.pods.start(FOURTH_POD);
-        let configuration = |pod| Some(self.pods.raft(pod)?.membership().borrow().configuration.clone());
-        let is_added = || {
-            configuration(witness)
-                .is_some_and(|it| it.nodes.values().any(|it| it.address == list[&pods::name(FOURTH_POD)]))
+        let configuration = || Some(self.pods.raft(witness)?.membership().borrow().configuration.clone());
+        let new_id = || {
+            let address = &list[&pods::name(FOURTH_POD)];
+            configuration()?.nodes.iter().find(|(_, member)| member.address == *address).map(|(id, _)| *id)
         };
-        self.wait("an empty member joins", is_added).await?;
-        let still_votes =
-            |pod| configuration(pod).zip(replaced_id).is_some_and(|(it, id)| it.voters.contains(&id));
-        if stops_before && still_votes(witness) {
-            return Err(Failure::new(
-                "a stopped member is removed before its replacement is added",
-                self.describe(),
-            ));
-        }
-        // Otherwise the new member may have reached it, and cannot know of its end at once.
+        self.wait("an empty member joins", || new_id().is_some()).await?;
+        // Otherwise the new member may have caught up while all voters answered.
         let stops_first = self.pods.raft(FOURTH_POD).is_none();
-        self.pods.stop(replaced);
+        self.pods.stop(stopped);
 
-        self.wait(READY, || self.pods.configure(FOURTH_POD, |it| it.is_ready)).await?;
-        if stops_first && still_votes(FOURTH_POD) {
-            return Err(Failure::new(READY, self.describe()));
+        let votes = |id: Option<NodeId>| {
+            configuration().zip(id).is_some_and(|(configuration, id)| configuration.voters.contains(&id))
+        };
+        let end_ns = self.context.time.now_ns() + PATIENCE_NS;
+        let has_waited_enough = || keeps_address && self.context.time.now_ns() >= end_ns;
+        self.wait("a new member takes over the vote of a lost one", || {
+            votes(new_id()) || has_waited_enough()
+        })
+        .await?;
+        if stops_first && votes(new_id()) && votes(stopped_id) {
+            return Err(Failure::new("no fourth voter is added beside a stopped one", self.describe()));
+        }
+        if !keeps_address {
+            self.wait(READY, || self.pods.configure(FOURTH_POD, |it| it.is_ready)).await?;
+            if stops_first && votes(stopped_id) {
+                return Err(Failure::new(READY, self.describe()));
+            }
         }
         self.spread_list(FOURTH_POD + 1).await?;
         self.start_all();
