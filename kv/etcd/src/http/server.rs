@@ -228,9 +228,14 @@ fn connection_builder() -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// hyper resets the stream of a body that fails. gRPC clients take `REFUSED_STREAM` for `Unavailable`.
-fn reason_of_reset(status: Status) -> Box<dyn std::error::Error + Send + Sync> {
-    if CutShort::is_on(&status) { h2::Error::from(h2::Reason::REFUSED_STREAM).into() } else { status.into() }
+/// hyper resets the stream of a body that fails, with the reason in this error. [`CutShort`] says why it matters.
+fn into_h2_error(status: Status) -> Box<dyn std::error::Error + Send + Sync> {
+    if !CutShort::needs_reset(&status) {
+        return status.into();
+    }
+    // A reset has no text, so the client does not learn the cause.
+    tracing::info!(cause = status.message(), "an answer was broken off, and its client may retry");
+    h2::Error::from(h2::Reason::REFUSED_STREAM).into()
 }
 
 /// Keeps a value until a response is sent.
@@ -283,9 +288,8 @@ impl FrontEnd for Server {
                 })
                 .flatten();
                 response.map(move |response| {
-                    Ok::<_, Infallible>(
-                        until_sent(active, response).map(|body| body.map_err(reason_of_reset)),
-                    )
+                    let response = until_sent(active, response);
+                    Ok::<_, Infallible>(response.map(|body| body.map_err(into_h2_error)))
                 })
             });
             let builder = connection_builder();

@@ -598,6 +598,9 @@ impl http_body::Body for Counted {
             self.call.sent_bytes.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
             frame.trailers_ref().into_iter().for_each(|trailers| self.call.look(trailers));
         }
+        if let Some(Err(status)) = &frame {
+            self.call.code = Some(name(status.code()));
+        }
         Poll::Ready(frame)
     }
 

@@ -67,7 +67,7 @@ fn in_parts(mut response: pb::RangeResponse, parts: RangeParts) -> Result<Respon
     let bytes = head.len() + parts.bytes() + tail.len();
     let head = [&unary::prefix(bytes)?[..], &head].concat();
     let pairs = stream::try_unfold((parts.bytes(), parts), |(left, mut parts)| async move {
-        let pairs = parts.next().await.map_err(|error| CutShort::mark(status(&error)))?;
+        let pairs = parts.next().await.map_err(|error| CutShort::reset_if_retryable(status(&error)))?;
         let part = pairs
             .map(|it| pb::RangeResponse { kvs: convert::pairs(it), ..Default::default() }.encode_to_vec());
         match part {

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::lease_client::LeaseClient;
@@ -60,14 +60,19 @@ fn an_answer_in_parts_equals_one_that_is_read_at_once() {
     });
 }
 
-/// Stands in for the threads that read ranges. It runs jobs at once, and counts them.
+/// Stands in for the threads that read ranges. It runs jobs at once and counts them, until it is stopped.
 #[derive(Clone, Default)]
-struct CountedRanges(Arc<AtomicUsize>);
+struct CountedRanges {
+    count: Arc<AtomicUsize>,
+    is_stopped: Arc<AtomicBool>,
+}
 
 impl Worker for CountedRanges {
     fn submit(&self, job: Job) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        job();
+        self.count.fetch_add(1, Ordering::Relaxed);
+        if !self.is_stopped.load(Ordering::Relaxed) {
+            job();
+        }
     }
 }
 
@@ -77,34 +82,29 @@ impl Blocking for CountedRanges {
     }
 }
 
-/// Stands in for threads that stop after some jobs.
-#[derive(Clone, Default)]
-struct StoppingRanges(Arc<AtomicUsize>);
-
-impl Worker for StoppingRanges {
-    fn submit(&self, job: Job) {
-        if self.0.fetch_add(1, Ordering::Relaxed) < 4 {
-            job();
-        }
+/// Returns a response of which only the headers are read.
+async fn begin_to_read_20_mib(cluster: &Cluster) -> http::Response<Body> {
+    let mut kv = KvClient::new(cluster.channel(1));
+    for number in 10..30 {
+        kv.put(put(format!("k{number}"), 1 << 20)).await.unwrap();
     }
-}
-
-impl Blocking for StoppingRanges {
-    fn worker(&self, name: &'static str) -> Arc<dyn Worker> {
-        if name == "ranges" { Arc::new(self.clone()) } else { RealBlocking.worker(name) }
-    }
+    let message = all().encode_to_vec();
+    let body = Full::<bytes::Bytes>::from([&[0, 0, 0, 0, message.len() as u8][..], &message].concat());
+    let request = http::Request::post("/etcdserverpb.KV/Range").header("content-type", "application/grpc");
+    let mut slow = cluster.channel(1);
+    poll_fn(|cx| slow.poll_ready(cx)).await.unwrap();
+    slow.call(request.body(Body::new(body)).unwrap()).await.unwrap()
 }
 
 #[test]
 fn a_client_may_retry_a_large_range_that_fails_halfway() {
     run(async {
-        let cluster = Cluster::start_on(Arc::new(StoppingRanges::default())).await;
-        let mut kv = KvClient::new(cluster.channel(1)).max_decoding_message_size(usize::MAX);
-        for number in 10..18 {
-            kv.put(put(format!("k{number}"), 1 << 20)).await.unwrap();
-        }
-        let status = kv.range(all()).await.map(drop).unwrap_err();
-        // gRPC maps this reason to `Unavailable`. tonic does so only with its default features, which the tests lack.
+        let jobs = CountedRanges::default();
+        let cluster = Cluster::start_on(Arc::new(jobs.clone())).await;
+        let response = begin_to_read_20_mib(&cluster).await;
+        jobs.is_stopped.store(true, Ordering::Relaxed);
+        let status = response.into_body().collect().await.map(drop).unwrap_err();
+        // gRPC maps this reason to `Unavailable`. tonic does so only with its feature `server`, which the tests lack.
         let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
         let reason = causes.find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason());
         assert_eq!(reason, Some(h2::Reason::REFUSED_STREAM), "{status}");
@@ -116,27 +116,18 @@ fn a_large_range_is_read_as_its_client_reads_and_outlasts_a_compaction() {
     run(async {
         let jobs = CountedRanges::default();
         let cluster = Cluster::start_on(Arc::new(jobs.clone())).await;
-        let mut kv = KvClient::new(cluster.channel(1));
-        for number in 10..30 {
-            kv.put(put(format!("k{number}"), 1 << 20)).await.unwrap();
-        }
-        let message = all().encode_to_vec();
-        let body = Full::<bytes::Bytes>::from([&[0, 0, 0, 0, message.len() as u8][..], &message].concat());
-        let request =
-            http::Request::post("/etcdserverpb.KV/Range").header("content-type", "application/grpc");
-        let mut slow = cluster.channel(1);
-        poll_fn(|cx| slow.poll_ready(cx)).await.unwrap();
-        let response = slow.call(request.body(Body::new(body)).unwrap()).await.unwrap();
+        let response = begin_to_read_20_mib(&cluster).await;
 
+        let mut kv = KvClient::new(cluster.channel(1));
         let revision = kv.put(put("k29".into(), 1)).await.unwrap().into_inner().header.unwrap().revision;
         kv.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
         // The client's window takes two parts, and the connection's buffers one.
-        let read = jobs.0.load(Ordering::Relaxed);
+        let read = jobs.count.load(Ordering::Relaxed);
         assert!(read <= 7, "{read} jobs ran before the client read anything");
 
         let body = response.into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
-        let (bytes, jobs) = (body.to_bytes(), jobs.0.load(Ordering::Relaxed));
+        let (bytes, jobs) = (body.to_bytes(), jobs.count.load(Ordering::Relaxed));
         let (prefix, message) = bytes.split_at(5);
         assert_eq!((&prefix[1..], jobs), (&(message.len() as u32).to_be_bytes()[..], 21));
         let found = pb::RangeResponse::decode(message).unwrap();

@@ -144,6 +144,34 @@ fn a_large_revision_is_one_line_of_json_or_one_message_over_websocket() {
     });
 }
 
+fn watch_from(start_revision: i64) -> http::Request<Full<Bytes>> {
+    let create = pb::WatchCreateRequest { prev_kv: true, start_revision, ..prefix("k", "l") };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let body = Full::new(Bytes::from(framed(0, &create.encode_to_vec())));
+    http::Request::post("/etcdserverpb.Watch/Watch").body(body).unwrap()
+}
+
+#[test]
+fn a_large_revision_that_is_compacted_halfway_resets_its_stream() {
+    run(async {
+        let found = Arc::new(OnceLock::new());
+        let cluster = Cluster::start_pausable(|setup| keep_api(setup, Arc::clone(&found))).await;
+        let start_revision = delete_many(&cluster).await;
+        let connection = Services::new(found.get().unwrap(), ServiceOptions::default()).connect();
+        let mut responses = connection.call(watch_from(start_revision)).await.into_body();
+        while responses.frame().await.unwrap().unwrap().into_data().unwrap().len() < 1000 {}
+
+        let compaction = pb::CompactionRequest { revision: start_revision + 1, physical: false };
+        KvClient::new(cluster.channel(1)).compact(compaction).await.unwrap();
+        // The revision is kept for five minutes.
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(6 * 60)).await;
+        tokio::time::resume();
+        let status = responses.collect().await.map(drop).expect_err("trailers follow half a message");
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+    });
+}
+
 #[test]
 fn a_client_that_stops_reading_while_a_part_is_read_is_disconnected_when_others_wait() {
     run(async {
@@ -151,12 +179,8 @@ fn a_client_that_stops_reading_while_a_part_is_read_is_disconnected_when_others_
         let cluster = Cluster::start_pausable(|setup| keep_api(setup, Arc::clone(&found))).await;
         let api = found.get().unwrap();
         let start_revision = delete_many(&cluster).await;
-        let create = pb::WatchCreateRequest { prev_kv: true, start_revision, ..prefix("k", "l") };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let body = Full::new(Bytes::from(framed(0, &create.encode_to_vec())));
-        let request = http::Request::post("/etcdserverpb.Watch/Watch").body(body).unwrap();
         let connection = Services::new(api, ServiceOptions::default()).connect();
-        let mut responses = connection.call(request).await.into_body();
+        let mut responses = connection.call(watch_from(start_revision)).await.into_body();
         // The client's window ends with the head of the large message, so the stream is not polled again.
         while api.quotas().memory().pools().all(|(pool, used, _)| pool != Pool::Events || used < 64 << 10) {
             responses.frame().await.unwrap().unwrap();

@@ -67,41 +67,46 @@ pub(crate) fn frame(api: &Api, message: &impl Message) -> Result<Bytes, Status> 
     Ok(responses::charged(unary::with_prefix(message, bytes)?, charge))
 }
 
-/// Marks the error of a read that fails in the middle of a message, and that its client should repeat.
+/// A read has failed after a part of its message was sent.
 ///
-/// Most clients ignore the status after half a message, and report an internal error, which they do not retry. So the stream is reset
-/// instead. They take that for `Unavailable`.
+/// gRPC clients report a truncated message as `Internal`, whatever the trailers say, and do not retry. So the server resets the stream
+/// with `REFUSED_STREAM`, which they report as `Unavailable`. Use this only for calls without side effects: that code means "not
+/// processed" (RFC 9113 §8.7), and clients may send the request again by themselves.
 #[derive(Debug, thiserror::Error)]
 #[error("a read has failed in the middle of its answer")]
 pub(crate) struct CutShort;
 
 impl CutShort {
-    /// A retry helps if this member cannot serve now, or the revision is compacted. Other errors keep their text, for the clients that
-    /// show it.
-    pub(crate) fn mark(mut status: Status) -> Status {
-        if matches!(status.code(), Code::Unavailable | Code::OutOfRange) {
+    /// Asks for a reset if a retry helps. `OutOfRange` means that the revision is compacted: the retry reads a newer one, or gets that
+    /// error properly. Other errors go into the trailers.
+    pub(crate) fn reset_if_retryable(mut status: Status) -> Status {
+        if matches!(status.code(), Code::Unavailable | Code::OutOfRange) && !raft::mutant!("cut-not-reset") {
             status.set_source(Arc::new(Self));
         }
         status
     }
 
-    pub(crate) fn is_on(status: &Status) -> bool {
+    pub(crate) fn needs_reset(status: &Status) -> bool {
         status.source().is_some_and(|source| source.is::<Self>())
     }
 }
 
-/// A body with these bytes, and then the status. It fails instead if the status is [`CutShort`].
+/// The trailers that end a body with this status. A status that is [`CutShort`] fails the body instead.
+pub(crate) fn last_frame(status: Status) -> Result<Frame<Bytes>, Status> {
+    if CutShort::needs_reset(&status) {
+        return Err(status);
+    }
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+}
+
+/// A body with these bytes, and then the status.
 pub(crate) fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let mut trailers = HeaderMap::new();
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let frames = data.map_ok(Frame::data);
-    let frames = frames.chain(stream::once(future::ok(Frame::trailers(trailers)))).or_else(|status| {
-        if CutShort::is_on(&status) {
-            return future::err(status);
-        }
-        let mut trailers = HeaderMap::new();
-        future::ready(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
-    });
+    let frames = frames.chain(stream::once(future::ok(Frame::trailers(trailers))));
+    let frames = frames.or_else(|status| future::ready(last_frame(status)));
     // Nothing follows the first trailers.
     let frames = frames.scan(false, |has_ended, frame| {
         let is_last = !frame.as_ref().is_ok_and(Frame::is_data);

@@ -7,8 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, future};
-use http::HeaderMap;
+use futures_util::{StreamExt, TryStreamExt, future};
 use http_body::{Frame, SizeHint};
 use kv::internal::RevisionParts;
 use kv::server::memory::{Account, Pool};
@@ -19,6 +18,7 @@ use tonic::Status;
 use crate::messages::convert;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::{self, event::EventType};
+use crate::services::grpc::stream::{CutShort, last_frame};
 use crate::services::grpc::{responses, unary};
 
 /// The largest frame that all HTTP/2 clients accept.
@@ -54,7 +54,7 @@ impl Outgoing {
         parts: RevisionParts,
     ) -> Result<Self, Status> {
         let head = head(response, parts.bytes_left())?;
-        let parts = read_parts(account, parts, |part, _| Ok(part));
+        let parts = read_parts(account, parts, |part, _| Ok(part)).map_err(CutShort::reset_if_retryable);
         Ok(Self::InParts(stream::once(future::ok(head.into())).chain(parts).boxed()))
     }
 
@@ -226,10 +226,7 @@ impl http_body::Body for Responses {
         if self.responses.is_some() {
             return Poll::Pending;
         }
-        Poll::Ready(self.status.take().map(|status| {
-            let mut trailers = HeaderMap::new();
-            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
-        }))
+        Poll::Ready(self.status.take().map(last_frame))
     }
 
     fn size_hint(&self) -> SizeHint {
