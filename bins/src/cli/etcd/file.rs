@@ -117,8 +117,22 @@ fn value(flag: &str, yaml: &Yaml) -> Result<String, String> {
     }
 }
 
+/// An allowed certificate name that its flag cannot carry.
+#[derive(Debug, thiserror::Error)]
+enum BadName {
+    #[error("an empty name; give one, or leave the key out")]
+    Empty,
+    #[error(
+        "a name with a comma, or with a space at an end; write several names as a list, and put such a name into \
+         `allowed_names` or `allowed_hosts` in the file of --config"
+    )]
+    Separator,
+    #[error("an entry that is not a text; put each name in quotes")]
+    NoText,
+}
+
 /// A list of allowed certificate names becomes one flag, with commas between the names. That must not change who is allowed.
-fn check_allowed_names(key: &str, yaml: &Yaml) -> Result<(), String> {
+fn check_allowed_names(yaml: &Yaml) -> Result<(), BadName> {
     let names = match yaml {
         Yaml::Array(names) => names.as_slice(),
         // Up to etcd 3.5, the key has one name, and an empty one means no restriction.
@@ -127,16 +141,13 @@ fn check_allowed_names(key: &str, yaml: &Yaml) -> Result<(), String> {
         name => std::slice::from_ref(name),
     };
     for name in names {
-        let problem = match name {
-            Yaml::String(name) if name.trim().is_empty() => "an empty name; give one, or leave the key out",
-            Yaml::String(name) if name.contains(',') || name.trim() != name.trim_end_matches('\n') => {
-                "a name with a comma, or with a space at an end; write several names as a list, and put such a name into \
-                 `allowed_names` or `allowed_hosts` in the file of --config"
-            }
-            Yaml::String(_) => continue,
-            _ => "an entry that is not a text; put each name in quotes",
-        };
-        return Err(format!("the key `{key}` has {problem}"));
+        let Yaml::String(name) = name else { return Err(BadName::NoText) };
+        if name.trim().is_empty() {
+            return Err(BadName::Empty);
+        }
+        if name.contains(',') || name.trim() != name.trim_end_matches('\n') {
+            return Err(BadName::Separator);
+        }
     }
     Ok(())
 }
@@ -188,7 +199,7 @@ pub(crate) fn flags(text: &str, serve: &Command) -> Result<FileFlags, String> {
     let mut map = None;
     let mut add = |key: String, flag: &str, yaml: &Yaml| {
         if flag.contains("-cert-allowed-") {
-            check_allowed_names(&key, yaml)?;
+            check_allowed_names(yaml).map_err(|name| format!("the key `{key}` has {name}"))?;
         }
         let value = value(flag, yaml);
         if value.as_ref().is_ok_and(String::is_empty) {
