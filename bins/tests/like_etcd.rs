@@ -194,13 +194,22 @@ fn a_cluster_starts_with_etcds_options_and_takes_a_new_member() {
 
 #[test]
 fn a_learner_tells_systemd_that_it_has_started_and_is_ready_after_its_promotion() {
+    start_and_promote_a_learner(&[]);
+}
+
+#[test]
+fn a_self_healing_learner_that_replaces_nobody_tells_systemd_that_it_has_started() {
+    start_and_promote_a_learner(&["--self-healing"]);
+}
+
+fn start_and_promote_a_learner(flags_of_learner: &[&str]) {
     let mut servers = Servers::new(2, "http");
     servers.start(0, 1, &[]);
     servers.wait(0);
     servers.notices.recv(&mut [0; 100]).unwrap();
     let learner = json!({ "peerURLs": [servers.peer_url(1)], "isLearner": true });
     let id = servers.call(0, "cluster/member/add", &learner).unwrap()["member"]["ID"].clone();
-    servers.start(1, 2, &["--initial-cluster-state=existing"]);
+    servers.start(1, 2, &[flags_of_learner, &["--initial-cluster-state=existing"]].concat());
     let passes = |page: &str| std::future::ready(servers.ask(1, &format!("GET {page}"), "").is_some());
     run(eventually("the learner has caught up", || passes("/readyz?exclude=non_learner")));
     assert!(!run(passes("/readyz")));

@@ -215,8 +215,8 @@ impl Node {
     /// need not have joined. The operator may be waiting for this start before the promotion, or before starting them.
     pub async fn started(&self) {
         let has_role = |api: &Api| {
-            let votes_or_waits = api.service.vote_obstacle().is_none() || api.awaits_promotion();
-            votes_or_waits && api.service.move_obstacle().is_none() && !api.service.awaits_unreached_voter()
+            let votes_or_waits = api.service.vote_obstacle().is_none() || api.service.awaits_promotion();
+            votes_or_waits && api.service.move_obstacle().is_none()
         };
         self.caught_up(has_role).await;
     }

@@ -23,6 +23,8 @@
 //!   cluster for longer than an election would.
 //! - It lets such a learner wait until it has applied its log, and has then reported its disk space. One that lacks the space for
 //!   commands that work now waits on if its vote would enlarge the majority, because it could not help that majority.
+//! - With self-healing, it makes the number of voters even only while all of them answer. Take three voters of which one is dead. A
+//!   fourth would raise the majority to three, so the loss of the new member would stop the cluster too.
 //!
 //! Shown in `testdata/membership/`.
 
@@ -141,6 +143,12 @@ impl Raft {
         }
     }
 
+    /// Turns on the last rule of this module.
+    #[cfg(feature = "node")]
+    pub(crate) const fn enable_self_healing(&mut self) {
+        self.shared.is_self_healing = true;
+    }
+
     /// On each tick, checks which learners have caught up, and makes them voters.
     pub(super) fn tick_catching_up(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
@@ -160,6 +168,8 @@ impl Raft {
                 catch_up.last_round_while_behind = leader.reads.round;
             }
             catch_up.tick(matched, last, round_ticks_max);
+            let is_ready = leader.progress.get(id).is_some_and(|it| catch_up.is_ready(it, timeout_ticks));
+            catch_up.ready_ticks = if is_ready { timeout_ticks.min(catch_up.ready_ticks + 1) } else { 0 };
         }
         let Role::Leader(leader) = &self.role else { return };
         let changes: Vec<Change> =
@@ -176,12 +186,7 @@ impl Raft {
         let mut full = None;
         for (id, catch_up) in &leader.catching_up {
             let Some(progress) = leader.progress.get(id) else { continue };
-            let answers = progress.silent_ticks < self.shared.config.election_timeout_ticks;
-            // A joining learner also reports `state_behind` until it has measured its disk.
-            let has_reported =
-                progress.acked_round > catch_up.last_round_while_behind && !progress.state_behind;
-            let is_ready = (catch_up.is_close && has_reported) || crate::mutant!("promoted-early");
-            if !answers || !is_ready {
+            if catch_up.ready_ticks == 0 {
                 continue;
             }
             if self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted")
@@ -193,16 +198,44 @@ impl Raft {
         }
         // With an even number of voters, one more leaves the size of the majority as it is.
         let voters = self.shared.configurations.current().voters.len() + with_space.len();
-        if voters.is_multiple_of(2) {
-            with_space.extend(full);
+        if !voters.is_multiple_of(2) {
+            return with_space;
+        }
+        if let Some(full) = full {
+            with_space.push(full);
+        } else if with_space.iter().any(|id| self.would_vote_beside_dead_voter(leader, *id)) {
+            crate::sometimes!("healing/promotion-waits");
+            with_space.pop();
         }
         with_space
+    }
+
+    /// Whether some voter has not answered since `learner` became ready. Merely looking for a long silence would miss a voter that the
+    /// operator has stopped a moment ago.
+    fn would_vote_beside_dead_voter(&self, leader: &Leader, learner: NodeId) -> bool {
+        if !self.shared.is_self_healing || crate::mutant!("heal-joins-beside-stopped") {
+            return false;
+        }
+        let mut silent_ticks_max = leader.catching_up[&learner].ready_ticks;
+        if crate::mutant!("heal-joins-before-silence") {
+            silent_ticks_max = self.shared.config.election_timeout_ticks;
+        }
+        let voters = self.shared.configurations.current().voters.iter();
+        voters.filter_map(|id| leader.progress.get(id)).any(|voter| voter.silent_ticks >= silent_ticks_max)
     }
 }
 
 impl CatchUp {
     fn new(goal: Index) -> Self {
-        Self { goal, ticks: 0, is_close: false, last_round_while_behind: 0 }
+        Self { goal, ticks: 0, is_close: false, last_round_while_behind: 0, ready_ticks: 0 }
+    }
+
+    /// Whether the learner answers, has caught up, and has reported its disk space since.
+    fn is_ready(&self, learner: &Progress, timeout_ticks: u32) -> bool {
+        // A joining learner also reports `state_behind` until it has measured its disk.
+        let has_reported = learner.acked_round > self.last_round_while_behind && !learner.state_behind;
+        let has_caught_up = (self.is_close && has_reported) || crate::mutant!("promoted-early");
+        has_caught_up && learner.silent_ticks < timeout_ticks
     }
 
     /// Counts a tick of the round. The learner's log matches up to `matched`, and the leader's log ends at `last`.

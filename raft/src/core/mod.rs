@@ -240,6 +240,7 @@ impl Raft {
             next_read_request,
             space: Space::Ample,
             is_unmeasured: false,
+            is_self_healing: false,
             priorities: Priorities::default(),
             ready_number: ReadyNumber(0),
             writes: VecDeque::new(),

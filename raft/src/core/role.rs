@@ -214,6 +214,8 @@ pub(super) struct CatchUp {
     pub(super) is_close: bool,
     /// The last round of heartbeats before the learner was close. Its answers up to there describe an emptier disk.
     pub(super) last_round_while_behind: u64,
+    /// For how many ticks the learner has been ready for its vote, up to an election timeout.
+    pub(super) ready_ticks: u32,
 }
 
 /// A leadership transfer in progress (§3.10).

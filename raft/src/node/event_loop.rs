@@ -354,6 +354,7 @@ impl<S: StateMachine> EventLoop<S> {
                 self.storage.verify_snapshot(*file, waiter, read_whole)
             }
             Request::IntactStates(states) => self.on_intact_states(states),
+            Request::EnableSelfHealing => self.raft.enable_self_healing(),
             Request::Shutdown => return self.on_shutdown(),
         }
         None

@@ -88,6 +88,7 @@ pub(crate) enum Request<R> {
     Snapshot { at_least: Index, waiter: SnapshotWaiter },
     VerifySnapshot { file: Box<SnapshotFile>, waiter: SnapshotWaiter, read_whole: oneshot::Sender<()> },
     IntactStates(BTreeMap<NodeId, IntactState>),
+    EnableSelfHealing,
     Shutdown,
 }
 
@@ -464,6 +465,11 @@ impl<R: Send + 'static> RaftHandle<R> {
         let (waiter, answer) = oneshot::channel();
         self.requests.send(Request::Status { waiter }).await.ok()?;
         answer.await.ok()
+    }
+
+    /// From now on, this node as a leader gives no learner a vote that makes the number of voters even, unless all voters answer.
+    pub(crate) async fn enable_self_healing(&self) {
+        let _ = self.requests.send(Request::EnableSelfHealing).await;
     }
 
     /// The leader, as far as this node knows. The receiver can wait for changes.

@@ -14,8 +14,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::unreached_voters::ReachedMembers;
-use super::{PAUSE, REDUNDANT_VOTERS, Supervisor, at, lock};
+use super::{PAUSE, Supervisor, at, lock};
 use crate::address::overlap;
 use crate::clock::{self, Monotonic};
 use crate::core::{Configuration, NodeId};
@@ -27,6 +26,9 @@ use crate::node::{Membership, RaftHandle, StartError};
 use crate::supervisor::decide::{self, List, LocalState, Step, View, WritePause};
 use crate::transport::Reach;
 
+/// The fewest voters of which one may fail.
+const REDUNDANT_VOTERS: usize = 3;
+
 /// Several times as long as it takes to add a listed member that runs.
 const RECOVERED_PATIENCE: Duration = Duration::from_secs(12);
 
@@ -37,7 +39,6 @@ pub(super) const LONE_LIST_PATIENCE: Duration = Duration::from_secs(6);
 #[derive(Debug, Default)]
 pub struct VoterTarget {
     target: Mutex<Target>,
-    pub(super) reached: ReachedMembers,
     /// On from before a node starts until it has searched for copies of itself.
     pub election_hold: ElectionHold,
 }
@@ -55,17 +56,8 @@ impl VoterTarget {
     pub fn obstacle(&self, configuration: &Configuration) -> Option<&'static str> {
         let is_growing =
             configuration.voters.len() < lock(&self.target).voters && !mutant!("ready-while-growing");
-        if is_growing {
-            return Some("too few of the listed members vote; start the others, or take them off the list");
-        }
-        self.awaits_unreached_voter(configuration)
-            .then_some("this member is new, and does not reach every voter yet")
-    }
-
-    /// Whether the member has just joined, and does not reach every voter yet. That ends by itself.
-    #[must_use]
-    pub fn awaits_unreached_voter(&self, configuration: &Configuration) -> bool {
-        self.reached.lacks_a_voter_of(configuration)
+        is_growing
+            .then_some("too few of the listed members vote; start the others, or take them off the list")
     }
 
     /// Whether the member must not take writes as the leader of this configuration.
@@ -129,7 +121,6 @@ struct LastList {
 impl Supervisor {
     /// Sets the target of the member that is about to start with this step.
     pub(super) async fn set_voter_target(&self, step: &Step, view: &View) -> Result<(), StartError> {
-        self.voter_target.reached.reset(matches!(step, Step::Join { .. }));
         let policy = self.life_cycle().options.founding;
         let pause = decide::write_pause(policy, view, step);
         if view.own == LocalState::Backup {

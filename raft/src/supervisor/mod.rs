@@ -19,7 +19,7 @@
 //! | `quarantine` | moves the files of a removed member aside |
 //! | `space_wait` | lets a marker or a quarantine wait for disk space |
 //! | `reconcile` | with self-healing: the leader's changes of members |
-//! | `growth`, `unreached_voters` | with self-healing: readiness while the cluster is too small, or a replaced voter still counts |
+//! | `growth` | with self-healing: readiness while the cluster is too small |
 //!
 //! # Self-healing
 //!
@@ -57,7 +57,6 @@ mod recover;
 mod run;
 mod space_wait;
 mod twins;
-mod unreached_voters;
 mod waiting_log;
 
 use std::io;
@@ -88,9 +87,6 @@ use space_wait::when_space_allows;
 
 /// The time between two rounds of probes, while the member does not run.
 const PAUSE: Duration = Duration::from_millis(250);
-
-/// The fewest voters of which one may fail.
-const REDUNDANT_VOTERS: usize = 3;
 
 /// How long a listener that was dropped gets to close its port.
 pub(crate) const CLOSE_PAUSE: Duration = Duration::from_millis(25);

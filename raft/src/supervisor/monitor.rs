@@ -57,11 +57,9 @@ impl Supervisor {
         let heal = async {
             match leader {
                 Some(leader) if self.heals() => {
-                    let become_ready = async {
-                        self.await_voters(raft).await;
-                        self.await_unreached_voters(raft).await;
-                    };
-                    futures_util::future::join(reconcile::run(self, raft, leader), become_ready).await.0
+                    futures_util::future::join(reconcile::run(self, raft, leader), self.await_voters(raft))
+                        .await
+                        .0
                 }
                 _ => pending().await,
             }

@@ -41,9 +41,6 @@ pub trait Leader: Sync {
     fn change(&self, changes: Vec<Change>, expected: Index) -> BoxFuture<'_, Result<(), String>>;
 }
 
-/// A member that has been silent for this part of an election timeout may be dead.
-const SUSPECT_DIVISOR: u32 = 4;
-
 /// An id above all that were ever used.
 #[must_use]
 pub fn next_id(configuration: &Configuration) -> NodeId {
@@ -56,6 +53,7 @@ pub(super) async fn run<R: Send + 'static>(
     raft: &RaftHandle<R>,
     leader: &dyn Leader,
 ) -> Infallible {
+    raft.enable_self_healing().await;
     let mut rounds = Rounds {
         supervisor,
         raft,
@@ -176,20 +174,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
         }
         if changes.is_empty() {
             self.warn_of_missing_votes(&situation);
-        }
-        if changes.is_empty() && !self.is_removal_near(&situation, &status, &starting) {
-            let admissions = self.admissions(&situation).await;
-            if !admissions.is_empty()
-                && let Some(name) = situation.undecided_name()
-            {
-                self.warnings.insert(format!(
-                    "several voters have the name {name}, as after a swap of volumes; no voter is added until only one of them answers, and has caught up"
-                ));
-            }
-            changes = situation.without_displaced_voters(admissions);
-            if self.has_leaving_voter_just_stopped(&changes, &situation, &starting).await {
-                return;
-            }
+            changes = self.admissions(&situation).await;
         }
         if changes.is_empty() {
             return;
@@ -231,46 +216,18 @@ impl<R: Send + 'static> Rounds<'_, R> {
         peers.map(|peer| peer.id).filter(|id| situation.silent.contains(id)).collect()
     }
 
-    /// Warns of learners that may be forgotten [`Successors`], which are kept only in memory.
+    /// Warns of learners that wait for a silent voter, and of those that may be forgotten [`Successors`], which are kept only in memory.
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
+        if let Some((NodeId(learner), NodeId(voter))) = situation.joiner_beside_silent_voter() {
+            self.warnings.insert(format!(
+                "member {learner} gets no vote while member {voter} is silent, because that would only enlarge the majority; start, replace or remove member {voter}"
+            ));
+        }
         for NodeId(id) in situation.learners_that_would_add_tolerance() {
             self.warnings.insert(format!(
                 "member {id} is listed, but stays a learner; with `raftkv member promote {id}`, one more member may fail"
             ));
         }
-    }
-
-    /// Whether a member that has just fallen silent is removed if it stays so. Admissions wait for that: as a further voter beside a
-    /// dead one, a new member would be ready although none may fail.
-    fn is_removal_near(&self, current: &Situation<'_>, status: &Status, starting: &BTreeSet<NodeId>) -> bool {
-        let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
-        let suspects = status.peers.iter().filter(|peer| peer.silent_ticks > suspect_ticks);
-        current
-            .would_remove_any_of(suspects.map(|peer| peer.id).filter(|id| !starting.contains(id)).collect())
-    }
-
-    /// An operator replaces a member by stopping it, and starting one with another name at once. The leader then finds the new node
-    /// before it notices any silence. So if `changes` add a joining learner, and some voter would be removed if it fell silent, this waits
-    /// until that would show.
-    async fn has_leaving_voter_just_stopped(
-        &self,
-        changes: &[Change],
-        current: &Situation<'_>,
-        starting: &BTreeSet<NodeId>,
-    ) -> bool {
-        if !changes.iter().any(|change| matches!(change, Change::AddLearner { joining: true, .. })) {
-            return false;
-        }
-        let mut others = current.configuration.voters.clone();
-        others.remove(&self.raft.id());
-        if !current.would_remove_any_of(others) || crate::mutant!("heal-joins-beside-stopped") {
-            return false;
-        }
-        let suspect_ticks = self.supervisor.election_timeout_ticks / SUSPECT_DIVISOR;
-        clock::sleep(&*self.supervisor.clock, self.supervisor.tick.saturating_mul(suspect_ticks) + PAUSE)
-            .await;
-        let status = self.raft.status().await;
-        status.is_none_or(|status| self.is_removal_near(current, &status.core, starting))
     }
 
     /// A member has caught up if it has the entries up to `committed`.

@@ -12,6 +12,7 @@
 //! concurrent operators is refused. All commands can be repeated: they do only what is missing.
 
 mod change;
+mod hindrance;
 mod names;
 mod view;
 

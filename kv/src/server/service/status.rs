@@ -7,13 +7,15 @@ use std::time::Duration;
 use raft::clock;
 use raft::core::NodeId;
 use raft::node::NodeStatus;
+use raft::supervisor::decide::may_replace_a_voter;
 
+use super::Service;
 use super::parts::Monitor;
-use super::{Api, Service};
 use crate::client::{ClientError, Consistency};
 use crate::command::Revision;
 use crate::server::forward::wrong_answer;
 use crate::server::local::run_on;
+use crate::server::program::NAMING;
 use crate::timeline::Timeline;
 use crate::wire::{MemberRole, NodeReport, PeerReport, Reply, RequestBody};
 
@@ -94,11 +96,15 @@ impl Monitor<'_> {
         service.vote_obstacle().or_else(|| service.growth_obstacle()).or_else(|| service.move_obstacle())
     }
 
-    /// The same, except that a learner which the operator must promote needs no vote. As in etcd, whoever has added that one waits until it is
-    /// healthy, and only then promotes it.
+    /// The same, except that without self-healing, a learner which the operator must promote needs no vote. As in etcd, whoever has added
+    /// that one waits until it is healthy, and only then promotes it.
     #[must_use]
     pub fn health_obstacle(self) -> Option<&'static str> {
-        if self.service.awaits_promotion() { self.service.move_obstacle() } else { self.role_obstacle() }
+        let service = &self.service;
+        if service.awaits_promotion() && !service.heals.load(Ordering::Relaxed) {
+            return service.move_obstacle();
+        }
+        self.role_obstacle()
     }
 
     /// The alarms raised by hand that this member knows of. It asks no other member.
@@ -188,20 +194,19 @@ impl Monitor<'_> {
     }
 }
 
-impl Api {
-    /// Whether this member is a learner that neither the leader nor self-healing will promote.
-    pub(crate) fn awaits_promotion(&self) -> bool {
-        self.service.awaits_promotion()
-    }
-}
-
 impl Service {
     pub(super) fn role(&self) -> Option<MemberRole> {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
-    fn awaits_promotion(&self) -> bool {
-        self.role() == Some(MemberRole::Learner) && !self.heals.load(Ordering::Relaxed)
+    /// Whether this member is a learner that neither the leader nor self-healing will promote.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        let Some(node) = self.local.node() else { return false };
+        let id = self.local.options.id;
+        let configuration = &node.membership.borrow().configuration;
+        let is_successor =
+            self.heals.load(Ordering::Relaxed) && may_replace_a_voter(id, configuration, NAMING);
+        MemberRole::of(id, configuration) == Some(MemberRole::Learner) && !is_successor
     }
 
     /// Why this member's vote does not count fully yet.
@@ -212,11 +217,6 @@ impl Service {
 
     fn growth_obstacle(&self) -> Option<&'static str> {
         self.voter_target.get()?.obstacle(&self.local.node()?.membership.borrow().configuration)
-    }
-
-    pub(crate) fn awaits_unreached_voter(&self) -> bool {
-        let (Some(target), Some(node)) = (self.voter_target.get(), self.local.node()) else { return false };
-        target.awaits_unreached_voter(&node.membership.borrow().configuration)
     }
 
     /// Until the move is recorded, a new member would get this member's old address.

@@ -245,7 +245,13 @@ fn membership() {
         led(raft).leaving.insert(NodeId(4), role::Leaving { index: Index(9), ticks: 0 });
     });
     breaking(leader(), "n3 is catching up, but is not to become a voter", |raft| {
-        let round = role::CatchUp { goal: Index(1), ticks: 0, is_close: false, last_round_while_behind: 0 };
+        let round = role::CatchUp {
+            goal: Index(1),
+            ticks: 0,
+            is_close: false,
+            last_round_while_behind: 0,
+            ready_ticks: 0,
+        };
         led(raft).catching_up.insert(NodeId(3), round);
     });
     let append = |raft: &mut Raft, index, configuration: Configuration| {

@@ -117,14 +117,6 @@ impl Situation<'_> {
         changes
     }
 
-    /// Whether there would be [removals](Self::removals) if these members were the silent ones.
-    #[cfg(feature = "node")]
-    pub(crate) fn would_remove_any_of(&self, silent: BTreeSet<NodeId>) -> bool {
-        // In an idle cluster, a member that has just stopped still has the whole log. It would count as its own successor.
-        let caught_up = self.caught_up.difference(&silent).copied().collect();
-        !Situation { silent, caught_up, ..*self }.removals().is_empty()
-    }
-
     /// The newest member of this name that has caught up. One at another address than the listed one may only have a copied name.
     pub(super) fn successor_named(&self, name: &str) -> Option<NodeId> {
         let is_successor = |(id, member): &(NodeId, &Member)| {
@@ -208,6 +200,21 @@ impl Situation<'_> {
         if is_even { self.listed_learners().collect() } else { Vec::new() }
     }
 
+    /// A joining learner that has caught up. If it has no vote yet, it waits for a voter that does not answer.
+    pub(super) fn waiting_joiner(&self) -> Option<NodeId> {
+        self.configuration.joining.intersection(&self.caught_up).next().copied()
+    }
+
+    /// A joining learner that gets no vote because that would make the number of voters even, and the silent voter that it waits for.
+    #[cfg(feature = "node")]
+    pub(crate) fn joiner_beside_silent_voter(&self) -> Option<(NodeId, NodeId)> {
+        let voters = &self.configuration.voters;
+        if voters.len().is_multiple_of(2) {
+            return None;
+        }
+        self.waiting_joiner().zip(voters.intersection(&self.silent).next().copied())
+    }
+
     /// The listed names and addresses without a member that answers.
     pub fn vacancies(&self) -> impl Iterator<Item = (&String, &String)> {
         self.list
@@ -243,8 +250,7 @@ impl Situation<'_> {
         }
         let (voters, learners): (Vec<NodeId>, Vec<NodeId>) =
             former.iter().map(|(id, _)| *id).partition(|id| self.configuration.voters.contains(id));
-        // The successor of a voter gets its vote from `removals`, in one step with the removal. As a further voter beside a dead one,
-        // it would be ready although no member may fail.
+        // The successor of a voter gets its vote from `removals`, in one step with the removal.
         let succeeds_other_name =
             self.has_unlisted_voter_at(address) && !crate::mutant!("renamed-votes-beside-dead");
         let promotes_itself = voters.is_empty()
@@ -272,7 +278,7 @@ fn has_other_scheme(added: &str, listed: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Successors;
+    use super::super::{Successors, may_replace_a_voter};
     use super::*;
 
     const NAMING: Naming = Naming {
@@ -348,11 +354,14 @@ mod tests {
     }
 
     #[test]
-    fn the_removal_of_an_unlisted_voter_is_foreseen_while_it_still_has_the_whole_log() {
-        let would_remove = |id| {
-            judge(&configuration("1a 2b 3d"), &[], &[], |it| it.would_remove_any_of([NodeId(id)].into()))
+    fn a_joining_learner_that_waits_for_a_silent_voter_is_reported() {
+        let reported = |members, silent: &[u64], behind: &[u64]| {
+            judge(&configuration(members), silent, behind, |it| it.joiner_beside_silent_voter())
         };
-        assert!(would_remove(3) && !would_remove(2));
+        assert_eq!(reported("1a 2b 3c 4d+", &[3], &[]), Some((NodeId(4), NodeId(3))));
+        assert_eq!(reported("1a 2b 3c 4d+", &[], &[]), None);
+        assert_eq!(reported("1a 2b 3c 4d+", &[3], &[4]), None);
+        assert_eq!(reported("1a 2b 3c 4d 5e+", &[3], &[]), None);
     }
 
     #[test]
@@ -450,7 +459,7 @@ mod tests {
         text(judge(configuration, silent, &[], |it| {
             let admission =
                 |(name, address): (&String, &String)| it.admission((name, address), node, NodeId(9));
-            it.without_displaced_voters(it.vacancies().flat_map(admission).collect())
+            it.vacancies().flat_map(admission).collect()
         }))
     }
 
@@ -506,30 +515,24 @@ mod tests {
     }
 
     #[test]
-    fn after_a_swap_of_volumes_a_new_member_joins_in_place_of_the_displaced_voter() {
-        let cases: [(&str, &[u64], &str); 4] = [
-            ("1a 2b 3b", &[3], "add 9+, remove 3"),
-            // Two names are free, and one voter is displaced.
-            ("1a 2a 3d", &[1], "add 9+, add 9+, remove 1"),
-            ("1a 2a 3b 4b 5d", &[1, 3], "add 9+, remove 1"),
-            // It is not known yet which of the two is displaced.
-            ("1a 2b 3b", &[], ""),
+    fn after_a_swap_of_volumes_a_displaced_voter_goes_once_a_new_member_has_caught_up() {
+        let cases: [(&str, &[u64], &[u64], &str); 4] = [
+            ("1a 2b 3b 4c+", &[3], &[4], ""),
+            ("1a 2b 3b 4c+", &[3], &[], "remove 3"),
+            // Two names were free, and only one gets a member.
+            ("1a 2a 3a 4b+", &[3], &[], "remove 3"),
+            // The moved volume is behind, so it is not known yet which of the two remains.
+            ("1a 2b 3b 4c+", &[3], &[2], ""),
         ];
-        for (members, silent, expected) in cases {
-            assert_eq!(admit(&configuration(members), silent, &waiting()), expected, "{members}");
+        for (members, silent, behind, expected) in cases {
+            let changes = judge(&configuration(members), silent, behind, |it| it.removals());
+            assert_eq!(text(changes), expected, "{members}, behind {behind:?}");
         }
-        let moved_one_is_behind = |it: Situation| it.undecided_name() == Some("b");
-        assert!(judge(&configuration("1a 2b 3b"), &[3], &[2], moved_one_is_behind));
-        let mut with_new_address = configuration("1a 2b 3b");
-        with_new_address.nodes.get_mut(&NodeId(2)).unwrap().address = "former:1".to_owned();
-        assert!(judge(&with_new_address, &[], &[2], |it| it.undecided_name() == Some("b")));
     }
 
     #[test]
     fn after_a_swap_of_volumes_the_heir_takes_over_the_displaced_vote_in_one_step() {
-        let cases: [(&str, &[u64], &[u64], &str); 9] = [
-            // Two names were free, and only one gets a member.
-            ("1a 2a 3a 4b+", &[3], &[], ""),
+        let cases: [(&str, &[u64], &[u64], &str); 8] = [
             ("1a 2a 3a 4b", &[3], &[], "remove 3"),
             ("1a 2b 3b 4c?", &[3], &[4], ""),
             ("1a 2b 3b 4c?", &[3], &[], "remove 3, promote 4"),
@@ -546,6 +549,13 @@ mod tests {
             let changes = judge(&configuration(members), silent, behind, |it| it.removals());
             assert_eq!(text(changes), expected, "{members}, silent {silent:?}");
         }
+    }
+
+    #[test]
+    fn a_learner_knows_whether_it_was_added_to_replace_a_voter() {
+        let replaces = |members| may_replace_a_voter(NodeId(4), &configuration(members), NAMING);
+        assert!(replaces("1a 2b 3c 4c?") && replaces("1a 2b 3b 4c?"));
+        assert!(!replaces("1a 2b 3c 4d?") && !replaces("1a 2b 3c? 4c?") && !replaces("1a 2 3 4d?"));
     }
 
     /// What a leader does that has seen these configurations.

@@ -91,6 +91,7 @@ pub(crate) use role::{Kind, Role};
 pub(crate) use split_brain::is_foreign_at_start;
 pub use step::{Cause, Conflict, Objection, Step, Waiting};
 pub(crate) use successors::Successors;
+pub use successors::may_replace_a_voter;
 pub(crate) use twins::{
     Findings, Twin, TwinVerdict, lead_beside, outdated_only_voter, start_beside, twin_in_the_cluster,
 };

@@ -88,6 +88,20 @@ impl Successors {
     }
 }
 
+/// Whether the leader may give `learner` the vote of another member by itself. Otherwise the learner waits for the operator.
+///
+/// That member has its name or its address. After a swap of volumes, it is instead one of two voters with the same name.
+#[must_use]
+pub fn may_replace_a_voter(learner: NodeId, configuration: &Configuration, naming: Naming) -> bool {
+    let former = predecessor(learner, configuration, configuration, naming);
+    let has_predecessor = former.is_some_and(|id| configuration.voters.contains(&id));
+    let mut names = BTreeSet::new();
+    let voters = configuration.voters.iter().filter_map(|id| configuration.nodes.get(id));
+    let has_namesakes =
+        voters.map(|voter| (naming.read)(&voter.context)).any(|name| !name.is_empty() && !names.insert(name));
+    (has_predecessor || has_namesakes) && !crate::mutant!("successor-starts-early")
+}
+
 /// An older member of `among` with the name or the address that `learner` has in `configuration`.
 fn predecessor(
     learner: NodeId,

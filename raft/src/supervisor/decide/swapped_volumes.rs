@@ -6,7 +6,7 @@
 //! | case | the leader |
 //! |---|---|
 //! | The two volumes were merely swapped, and the displaced one will start as `c`. | [spares](Situation::is_spared_after_swap) its voter while any listed name is free |
-//! | An empty node waits at a name without any member. | adds it as a joining learner, and [removes a displaced voter](Situation::without_displaced_voters) in the same change |
+//! | An empty node waits at a name without any member. | adds it as a joining learner, and stops sparing displaced voters when that has caught up |
 //! | An empty `c` had become a learner before, to replace the volume that has now returned as `a`. | gives this [heir](Situation::heir) the displaced vote when no name is free any more, or [after a time limit](Situation::overdue_replacement) |
 //!
 //! These rules read only the configuration, the list and how the members answer. So a new leader goes on with them, though it begins
@@ -16,21 +16,20 @@
 use std::collections::BTreeSet;
 
 use super::Situation;
-#[cfg(feature = "node")]
-use crate::core::Member;
 use crate::core::{Change, NodeId};
 
 impl Situation<'_> {
     /// Whether a silent member and the `moved` one of the same name both vote, while another listed name is free.
     ///
     /// The silent one may yet start under the free name, so the cluster must not shrink. An even number of voters may shrink, because
-    /// that lowers the quorum.
+    /// that lowers the quorum. So may an odd number once a joining learner has caught up, which gets no vote beside the silent one.
     pub(super) fn is_spared_after_swap(&self, silent: NodeId, moved: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)
             && voters.contains(&moved)
             && !voters.len().is_multiple_of(2)
             && self.list.keys().any(|name| self.is_free(name))
+            && (self.waiting_joiner().is_none() || crate::mutant!("displaced-blocks-joiner"))
             && !crate::mutant!("moved-voter-succeeds")
             && !crate::mutant!("heal-trusts-names")
     }
@@ -38,61 +37,6 @@ impl Situation<'_> {
     fn is_free(&self, name: &str) -> bool {
         let holds_it = |id: &NodeId| self.configuration.voters.contains(id) || self.caught_up.contains(id);
         !self.members_named(name).iter().any(|(id, _)| holds_it(id))
-    }
-
-    /// A listed name that several voters have, while it is not known yet which of them remains: one is neither silent nor caught up, or
-    /// two at the listed address are not silent. That lasts some election timeouts after a quick swap, or after an election.
-    #[cfg(feature = "node")]
-    pub(crate) fn undecided_name(&self) -> Option<&str> {
-        let is_undecided = |name: &&String| {
-            let mut voters = self.voters_named(name);
-            if voters.len() < 2 {
-                return false;
-            }
-            voters.retain(|(id, _)| !self.silent.contains(id));
-            let at_address = voters.iter().filter(|(_, member)| self.is_at_listed_address(name, member));
-            voters.iter().any(|(id, _)| !self.caught_up.contains(id)) || at_address.count() > 1
-        };
-        let name = self.list.keys().find(is_undecided)?;
-        (!crate::mutant!("heal-joins-before-silence")).then_some(name)
-    }
-
-    /// The silent voters whose name another voter has, which has caught up at the listed address.
-    #[cfg(feature = "node")]
-    fn displaced_voters(&self) -> Vec<NodeId> {
-        let mut displaced = Vec::new();
-        for name in self.list.keys() {
-            if self.successor_named(name).is_some_and(|moved| self.configuration.voters.contains(&moved)) {
-                let voters = self.voters_named(name).into_iter().map(|(id, _)| id);
-                displaced.extend(voters.filter(|id| self.silent.contains(id)));
-            }
-        }
-        displaced
-    }
-
-    #[cfg(feature = "node")]
-    fn voters_named(&self, name: &str) -> Vec<(NodeId, &Member)> {
-        let mut members = self.members_named(name);
-        members.retain(|(id, _)| self.configuration.voters.contains(id));
-        members
-    }
-
-    /// Adds the removal of one displaced voter to each admission of a joining learner. Drops those admissions while a name is
-    /// [undecided](Self::undecided_name).
-    ///
-    /// A joining learner gets a vote by itself. If the dead voter stayed, the new member would report ready while one more failure
-    /// would still stop writes. The price is that the displaced volume can then return only as a new member.
-    #[cfg(feature = "node")]
-    pub(crate) fn without_displaced_voters(&self, mut admissions: Vec<Change>) -> Vec<Change> {
-        let is_joining = |change: &Change| matches!(change, Change::AddLearner { joining: true, .. });
-        if self.undecided_name().is_some() {
-            admissions.retain(|change| !is_joining(change));
-        }
-        if !crate::mutant!("heal-joins-beside-displaced") {
-            let joining = admissions.iter().filter(|change| is_joining(change)).count();
-            admissions.extend(self.displaced_voters().into_iter().take(joining).map(Change::Remove));
-        }
-        admissions
     }
 
     /// The learner that takes over the vote that `moved` has displaced, so that the number of voters stays odd. Skips learners that
