@@ -143,7 +143,7 @@ impl Raft {
         }
     }
 
-    /// Turns on the last rule of this module.
+    /// From now on, a promotion makes the number of voters even only while all of them answer.
     #[cfg(feature = "node")]
     pub(crate) const fn enable_self_healing(&mut self) {
         self.shared.is_self_healing = true;
@@ -182,7 +182,7 @@ impl Raft {
     }
 
     fn learners_to_promote(&self, leader: &Leader) -> Vec<NodeId> {
-        let mut with_space = Vec::new();
+        let mut promoted = Vec::new();
         let mut full = None;
         for (id, catch_up) in &leader.catching_up {
             let Some(progress) = leader.progress.get(id) else { continue };
@@ -191,37 +191,38 @@ impl Raft {
             }
             if self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted")
             {
-                with_space.push(*id);
+                promoted.push(*id);
             } else {
                 full = Some(*id);
             }
         }
-        // With an even number of voters, one more leaves the size of the majority as it is.
-        let voters = self.shared.configurations.current().voters.len() + with_space.len();
+        let voters = self.shared.configurations.current().voters.len() + promoted.len();
         if !voters.is_multiple_of(2) {
-            return with_space;
+            return promoted;
         }
-        if let Some(full) = full {
-            with_space.push(full);
-        } else if with_space.iter().any(|id| self.would_vote_beside_dead_voter(leader, *id)) {
+        let is_voter_missing = |id| self.is_voter_missing(leader, &leader.catching_up[id]);
+        if self.shared.is_self_healing && promoted.iter().any(is_voter_missing) {
+            // Hold one back, so that the number of voters is odd.
             crate::sometimes!("healing/promotion-waits");
-            with_space.pop();
+            promoted.pop();
+        } else {
+            // With an even number of voters, one more leaves the size of the majority as it is.
+            promoted.extend(full);
         }
-        with_space
+        promoted
     }
 
-    /// Whether some voter has not answered since `learner` became ready. Merely looking for a long silence would miss a voter that the
-    /// operator has stopped a moment ago.
-    fn would_vote_beside_dead_voter(&self, leader: &Leader, learner: NodeId) -> bool {
-        if !self.shared.is_self_healing || crate::mutant!("heal-joins-beside-stopped") {
-            return false;
-        }
-        let mut silent_ticks_max = leader.catching_up[&learner].ready_ticks;
+    /// Whether some voter lacks the newest configuration, or has not answered since this learner became ready, or for an election
+    /// timeout if that is shorter. Looking only for a long silence would miss a voter that the operator has stopped a moment ago.
+    fn is_voter_missing(&self, leader: &Leader, learner: &CatchUp) -> bool {
+        let (index, configuration) = self.shared.configurations.newest();
+        let mut silent_ticks_max = learner.ready_ticks;
         if crate::mutant!("heal-joins-before-silence") {
             silent_ticks_max = self.shared.config.election_timeout_ticks;
         }
-        let voters = self.shared.configurations.current().voters.iter();
-        voters.filter_map(|id| leader.progress.get(id)).any(|voter| voter.silent_ticks >= silent_ticks_max)
+        let mut voters = configuration.voters.iter().filter_map(|id| leader.progress.get(id));
+        voters.any(|voter| voter.silent_ticks >= silent_ticks_max || voter.matched < *index)
+            && !crate::mutant!("heal-joins-beside-stopped")
     }
 }
 
@@ -286,4 +287,55 @@ impl Leader {
 fn new_progress(shared: &Shared, next: Index) -> Progress {
     let config = &shared.config;
     Progress::new(next, Inflights::new(config.inflight_messages_max, config.inflight_bytes_max))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Boot, Config, Configuration, Member, Space};
+
+    /// Whom the leader 1 of `voters` promotes, of `joiners` that have been ready for three ticks. `change` adjusts the last voter, and
+    /// the last joiner.
+    fn promoted(voters: u64, joiners: u64, change: impl Fn(&mut Progress, &mut Progress)) -> Vec<u64> {
+        let configuration = Configuration::of_voters((1..=voters).map(NodeId));
+        let mut raft = Raft::new(Config::new(NodeId(1)), Boot::new(configuration.clone())).unwrap();
+        raft.shared.is_self_healing = true;
+        raft.become_follower(raft.shared.term().next(), None);
+        raft.become_leader(0);
+        let add = |id| Change::AddLearner { id: NodeId(id), member: Member::default(), joining: true };
+        let added: Vec<Change> = (voters + 1..=voters + joiners).map(add).collect();
+        let payload = Payload::Configuration(confchange::begin(&configuration, &added).unwrap());
+        raft.append_configuration(Entry { term: raft.shared.term(), index: Index(2), payload });
+
+        let Role::Leader(leader) = &mut raft.role else { panic!("it leads") };
+        leader.progress.values_mut().for_each(|progress| progress.matched = Index(2));
+        leader.catching_up.values_mut().for_each(|catch_up| catch_up.ready_ticks = 3);
+        let mut voter = leader.progress.remove(&NodeId(voters)).unwrap();
+        change(&mut voter, leader.progress.get_mut(&NodeId(voters + joiners)).unwrap());
+        leader.progress.insert(NodeId(voters), voter);
+        let Role::Leader(leader) = &raft.role else { panic!("it leads") };
+        raft.learners_to_promote(leader).into_iter().map(|id| id.0).collect()
+    }
+
+    #[test]
+    fn self_healing_makes_the_voters_even_only_while_all_answer() {
+        let answers = |voter: &mut Progress, _: &mut Progress| voter.silent_ticks = 2;
+        let has_stopped = |voter: &mut Progress, _: &mut Progress| voter.silent_ticks = 3;
+        assert_eq!(promoted(3, 1, answers), [4]);
+        assert_eq!(promoted(3, 1, has_stopped), [0; 0]);
+        assert_eq!(promoted(3, 2, has_stopped), [4, 5]);
+        assert_eq!(promoted(4, 2, has_stopped), [5]);
+        assert_eq!(promoted(3, 1, |voter, _| voter.matched = Index(1)), [0; 0], "the voter is behind");
+    }
+
+    #[test]
+    fn a_full_learner_makes_no_pair_beside_a_stopped_voter() {
+        for (silent_ticks, expected) in [(0, vec![4, 5]), (3, vec![])] {
+            let promoted = promoted(3, 2, |voter, joiner| {
+                voter.silent_ticks = silent_ticks;
+                joiner.space = Space::Low;
+            });
+            assert_eq!(promoted, expected);
+        }
+    }
 }

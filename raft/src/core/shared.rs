@@ -56,7 +56,7 @@ pub(super) struct Shared {
     pub(super) space: Space,
     /// Whether this node is a learner whose `space` is out of date.
     pub(super) is_unmeasured: bool,
-    /// Whether members are added without an operator who has seen which voters answer.
+    /// Whether self-healing is on. It restricts promotions; see `membership`.
     pub(super) is_self_healing: bool,
     pub(super) priorities: Priorities,
 }

@@ -139,7 +139,8 @@ pub struct Configuration {
     pub learners: BTreeSet<NodeId>,
     /// Voters of the old half that become learners when the joint configuration ends.
     pub learners_next: BTreeSet<NodeId>,
-    /// Learners that the leader makes voters when they have caught up with its log (§4.2.1).
+    /// Learners that the leader makes voters when they have caught up with its log (§4.2.1). With self-healing, a promotion to an even
+    /// number of voters also waits until all voters answer.
     pub joining: BTreeSet<NodeId>,
     /// The disk and the addresses of each member.
     pub nodes: BTreeMap<NodeId, Member>,

@@ -220,7 +220,7 @@ impl<R: Send + 'static> Rounds<'_, R> {
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
         if let Some((NodeId(learner), NodeId(voter))) = situation.joiner_beside_silent_voter() {
             self.warnings.insert(format!(
-                "member {learner} gets no vote while member {voter} is silent, because that would only enlarge the majority; start, replace or remove member {voter}"
+                "member {learner} gets no vote while member {voter} is silent, because that would only enlarge the majority; start, replace or remove member {voter}, or add a second new member"
             ));
         }
         for NodeId(id) in situation.learners_that_would_add_tolerance() {

@@ -3,7 +3,6 @@
 //! Every command first reads the current membership and does only what is missing. An interrupted command, or one whose
 //! outcome is unknown, can therefore be run again.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -16,7 +15,6 @@ use kv::wire::Membership;
 use raft::clock::{self, Clock, Monotonic, RealClock};
 use raft::core::{Change, NodeId, Reason};
 
-use super::hindrance::Hindrance;
 use super::view::{View, dry_run_json, dry_run_text};
 use crate::cli::{ChangeArgs, GlobalArgs};
 use crate::commands::{client, process_seed};
@@ -191,20 +189,24 @@ impl Changing {
     ) -> Result<Option<View>, Failure> {
         let deadline = RealClock.now() + wait;
         let progress = progress(id);
-        let silence_noted_after = RealClock.now() + REPORT_PATIENCE;
-        let mut warned = BTreeSet::new();
+        let mut has_warned = false;
+        // A member that was just added needs a moment to answer.
+        let mut silence_noted_from = Some(RealClock.now() + REPORT_PATIENCE);
         let result = loop {
             match View::of(&self.client).await {
                 Ok(view) if done(&view) => break Some(view),
                 Ok(view) => {
                     progress.set_length(view.leader.last);
                     progress.set_position(view.matched(id).unwrap_or(0));
-                    // A member that was just added needs a moment to answer.
-                    if let Some(hindrance) = Hindrance::of(&view, id)
-                        && (hindrance == Hindrance::NoSpace || RealClock.now() >= silence_noted_after)
-                        && warned.insert(hindrance)
-                    {
-                        progress.suspend(|| eprintln!("node {} {hindrance}", id.0));
+                    if !has_warned && view.is_short_of_space(id) {
+                        has_warned = true;
+                        progress.suspend(|| {
+                            eprintln!("node {} is short of disk space; its log says how much it needs", id.0)
+                        });
+                    }
+                    let is_silent = !view.health().members.contains_key(&id);
+                    if silence_noted_from.take_if(|from| is_silent && RealClock.now() >= *from).is_some() {
+                        progress.suspend(|| eprintln!("node {} does not answer; check that it runs", id.0));
                     }
                 }
                 // The leader may be changing.
@@ -280,14 +282,12 @@ impl Changing {
 
     /// The failure of a command that has waited for `id` in vain.
     pub(super) async fn still_behind(&self, id: NodeId, what_then: &str) -> Failure {
-        let hindrance = View::of(&self.client).await.ok().and_then(|view| Hindrance::of(&view, id));
-        let lack = match hindrance {
-            Some(Hindrance::NoSpace) => "does not have enough disk space".to_owned(),
-            Some(Hindrance::Silent) => "does not answer, so it has not caught up yet".to_owned(),
-            Some(voter @ Hindrance::SilentVoter(_)) => {
-                return Failure::Negative(format!("member {} {voter}", id.0));
+        let lack = match View::of(&self.client).await {
+            Ok(view) if view.is_short_of_space(id) => "does not have enough disk space",
+            Ok(view) if !view.health().members.contains_key(&id) => {
+                "does not answer, so it has not caught up yet"
             }
-            None => "has not caught up yet".to_owned(),
+            _ => "has not caught up yet",
         };
         Failure::Negative(format!("member {} {lack}; {what_then}", id.0))
     }

@@ -12,7 +12,6 @@
 //! concurrent operators is refused. All commands can be repeated: they do only what is missing.
 
 mod change;
-mod hindrance;
 mod names;
 mod view;
 
@@ -141,8 +140,8 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
         }
         Some(MemberRole::Joining) if wait.is_zero() => "is joining",
         _ => {
-            if !wait.is_zero() && changing.wait_for_vote(id, wait).await?.is_none() {
-                return Err(changing.still_behind(id, "it becomes a voter as soon as it has").await);
+            if !wait.is_zero() {
+                wait_for_vote(&changing, &view, id, wait).await?;
             }
             let not_yet = "votes, but does not answer reads yet; `raftkv status` says why";
             match changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
@@ -155,6 +154,27 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     };
     changing.print_done(&format!("member {} {state}", id.0)).await?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn wait_for_vote(
+    changing: &Changing,
+    view: &View,
+    id: NodeId,
+    wait: std::time::Duration,
+) -> Result<(), Failure> {
+    if let Some(notice) = view.silent_voter_notice(id) {
+        eprintln!("raftkv: {notice}");
+    }
+    if changing.wait_for_vote(id, wait).await?.is_some() {
+        return Ok(());
+    }
+    if let Ok(view) = View::of(&changing.client).await
+        && view.matched(id) >= Some(view.leader.commit)
+        && let Some(notice) = view.silent_voter_notice(id)
+    {
+        return Err(Failure::Negative(format!("member {} has the log, but no vote yet; {notice}", id.0)));
+    }
+    Err(changing.still_behind(id, "it becomes a voter as soon as it has").await)
 }
 
 /// Returns false if the member answers, but lacks the call for health, as 0.3.0 does. The others take it for healthy as soon as it has the log.

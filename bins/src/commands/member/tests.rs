@@ -163,3 +163,12 @@ fn a_learner_has_caught_up_after_a_quick_round() {
         "the round was quick, although the log has grown since"
     );
 }
+
+#[test]
+fn a_new_member_is_told_of_a_silent_voter_only_if_it_would_make_the_voters_even() {
+    let mut view = view();
+    assert!(view.silent_voter_notice(NodeId(4)).unwrap().starts_with("member 3 does not answer"));
+    assert_eq!(view.silent_voter_notice(NodeId(1)), None);
+    view.membership.configuration.voters.remove(&NodeId(1));
+    assert_eq!(view.silent_voter_notice(NodeId(4)), None);
+}

@@ -84,6 +84,19 @@ impl View {
         self.health().members.get(&id).is_some_and(|health| health.has(Obstacle::ShortOfSpace))
     }
 
+    /// Says what a joining learner waits for if the leader is self-healing, which the view does not tell.
+    pub(super) fn silent_voter_notice(&self, NodeId(learner): NodeId) -> Option<String> {
+        let voters = &self.membership.configuration.voters;
+        if voters.len().is_multiple_of(2) || voters.contains(&NodeId(learner)) {
+            return None;
+        }
+        let NodeId(voter) = voters.iter().find(|id| self.answers(**id) == Some(false))?;
+        Some(format!(
+            "member {voter} does not answer. With self-healing, member {learner} gets no vote until you start, replace or remove member \
+             {voter}, or add a second new member"
+        ))
+    }
+
     /// The last entry that `id` is known to hold. A new leader learns it from the member's first answer.
     pub(super) fn matched(&self, id: NodeId) -> Option<u64> {
         if self.leader.id == id.0 {

@@ -200,8 +200,8 @@ impl Situation<'_> {
         if is_even { self.listed_learners().collect() } else { Vec::new() }
     }
 
-    /// A joining learner that has caught up. If it has no vote yet, it waits for a voter that does not answer.
-    pub(super) fn waiting_joiner(&self) -> Option<NodeId> {
+    /// A joining learner that has the log. It gets its vote soon, unless a voter does not answer.
+    pub(super) fn caught_up_joiner(&self) -> Option<NodeId> {
         self.configuration.joining.intersection(&self.caught_up).next().copied()
     }
 
@@ -212,7 +212,7 @@ impl Situation<'_> {
         if voters.len().is_multiple_of(2) {
             return None;
         }
-        self.waiting_joiner().zip(voters.intersection(&self.silent).next().copied())
+        self.caught_up_joiner().zip(voters.intersection(&self.silent).next().copied())
     }
 
     /// The listed names and addresses without a member that answers.
@@ -516,11 +516,13 @@ mod tests {
 
     #[test]
     fn after_a_swap_of_volumes_a_displaced_voter_goes_once_a_new_member_has_caught_up() {
-        let cases: [(&str, &[u64], &[u64], &str); 4] = [
+        let cases: [(&str, &[u64], &[u64], &str); 5] = [
             ("1a 2b 3b 4c+", &[3], &[4], ""),
             ("1a 2b 3b 4c+", &[3], &[], "remove 3"),
             // Two names were free, and only one gets a member.
             ("1a 2a 3a 4b+", &[3], &[], "remove 3"),
+            // The operator keeps b as a learner.
+            ("1a 2d 3d 4b? 5c+", &[3], &[], "remove 3"),
             // The moved volume is behind, so it is not known yet which of the two remains.
             ("1a 2b 3b 4c+", &[3], &[2], ""),
         ];

@@ -22,14 +22,15 @@ impl Situation<'_> {
     /// Whether a silent member and the `moved` one of the same name both vote, while another listed name is free.
     ///
     /// The silent one may yet start under the free name, so the cluster must not shrink. An even number of voters may shrink, because
-    /// that lowers the quorum. So may an odd number once a joining learner has caught up, which gets no vote beside the silent one.
+    /// that lowers the quorum. And a new member cannot get its vote while the silent voter counts, so that voter goes once the new member
+    /// has caught up.
     pub(super) fn is_spared_after_swap(&self, silent: NodeId, moved: NodeId) -> bool {
         let voters = &self.configuration.voters;
         voters.contains(&silent)
             && voters.contains(&moved)
             && !voters.len().is_multiple_of(2)
             && self.list.keys().any(|name| self.is_free(name))
-            && (self.waiting_joiner().is_none() || crate::mutant!("displaced-blocks-joiner"))
+            && (self.caught_up_joiner().is_none() || crate::mutant!("displaced-blocks-joiner"))
             && !crate::mutant!("moved-voter-succeeds")
             && !crate::mutant!("heal-trusts-names")
     }
@@ -43,9 +44,10 @@ impl Situation<'_> {
     /// `planned` already promotes.
     ///
     /// The configuration does not say why a member is a learner. But an heir was added to replace `moved`, so it has a higher id. Of
-    /// several, this takes the newest. A learner at the address of a renamed voter replaces that one instead.
+    /// several, this takes the newest. A learner at the address of a renamed voter replaces that one instead. There is no heir beside a
+    /// joining learner that has caught up, because that one takes the vote.
     pub(super) fn heir(&self, moved: NodeId, planned: &[Change]) -> Option<NodeId> {
-        if self.configuration.voters.len().is_multiple_of(2) {
+        if self.configuration.voters.len().is_multiple_of(2) || self.caught_up_joiner().is_some() {
             return None;
         }
         let is_taken = |id: NodeId| {
