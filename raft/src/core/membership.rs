@@ -200,7 +200,8 @@ impl Raft {
         if !voters.is_multiple_of(2) {
             return promoted;
         }
-        let is_voter_missing = |id| self.is_voter_missing(leader, &leader.catching_up[id]);
+        let is_voter_missing =
+            |id| leader.catching_up.get(id).is_some_and(|it| self.is_voter_missing(leader, it));
         if self.shared.is_self_healing && promoted.iter().any(is_voter_missing) {
             // Hold one back, so that the number of voters is odd.
             crate::sometimes!("healing/promotion-waits");

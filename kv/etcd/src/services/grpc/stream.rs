@@ -71,7 +71,7 @@ pub(crate) fn frame(api: &Api, message: &impl Message) -> Result<Bytes, Status> 
 ///
 /// gRPC clients report a truncated message as `Internal`, whatever the trailers say, and do not retry. So the server resets the stream
 /// with `REFUSED_STREAM`, which they report as `Unavailable`. Use this only for calls without side effects: that code means "not
-/// processed" (RFC 9113 §8.7), and clients may send the request again by themselves.
+/// processed" (RFC 9113, section 8.7), and clients may send the request again by themselves.
 #[derive(Debug, thiserror::Error)]
 #[error("a read has failed in the middle of its answer")]
 pub(crate) struct CutShort;
