@@ -126,7 +126,7 @@ impl<S: Service> Operator<'_, S> {
         self.spread_list(3).await
     }
 
-    /// A fourth pod is listed. Another one stops just before the new one starts, or just when it is added.
+    /// A fourth pod is listed. Another one stops just before the new one starts, when it is added, or when it has got the log.
     async fn join_beside_stopped_voter(&mut self) -> Result<(), Failure> {
         self.shrink_to_three().await?;
         let &[stopped, witness, _] = &self.shuffled()[..] else { unreachable!("three pods are listed") };
@@ -153,8 +153,15 @@ impl<S: Service> Operator<'_, S> {
             configuration()?.nodes.iter().find(|(_, member)| member.address == *address).map(|(id, _)| *id)
         };
         self.wait("an empty member joins", || new_id().is_some()).await?;
-        // Otherwise the new member may have caught up while all voters answered.
-        let stops_first = self.pods.raft(FOURTH_POD).is_none();
+        let has_log = || {
+            let raft = self.pods.raft(FOURTH_POD);
+            raft.is_some_and(|raft| raft.membership().borrow().configuration.contains(raft.id()))
+        };
+        // A learner is ready for its vote only a heartbeat after it got the log. Later it may get that vote while all voters answer.
+        let stops_first = !has_log();
+        if Random::stream(self.context.seed, "a voter stops as the new member gets the log").chance(500) {
+            self.wait("an empty member joins", has_log).await?;
+        }
         self.pods.stop(stopped);
 
         let votes = |id: Option<NodeId>| {
