@@ -217,12 +217,13 @@ impl Raft {
     /// timeout if that is shorter. Looking only for a long silence would miss a voter that the operator has stopped a moment ago.
     fn is_voter_missing(&self, leader: &Leader, learner: &CatchUp) -> bool {
         let (index, configuration) = self.shared.configurations.newest();
-        let mut silent_ticks_max = learner.ready_ticks;
-        if crate::mutant!("heal-joins-before-silence") {
-            silent_ticks_max = self.shared.config.election_timeout_ticks;
-        }
-        let mut voters = configuration.voters.iter().filter_map(|id| leader.progress.get(id));
-        voters.any(|voter| voter.silent_ticks >= silent_ticks_max || voter.matched < *index)
+        let timeout_ticks = self.shared.config.election_timeout_ticks;
+        let voters = configuration.voters.iter().filter_map(|id| leader.progress.get(id));
+        voters
+            .filter(|voter| {
+                !crate::mutant!("heal-joins-before-silence") || voter.silent_ticks >= timeout_ticks
+            })
+            .any(|voter| voter.silent_ticks >= learner.ready_ticks || voter.matched < *index)
             && !crate::mutant!("heal-joins-beside-stopped")
     }
 }
