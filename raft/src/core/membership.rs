@@ -182,11 +182,21 @@ impl Raft {
     }
 
     fn learners_to_promote(&self, leader: &Leader) -> Vec<NodeId> {
+        let ready = || leader.catching_up.iter().filter(|(_, catch_up)| catch_up.ready_ticks > 0);
+        // With self-healing, a member counts only if it has answered since the last of these learners became ready. Looking only for a long
+        // silence would miss a member that the operator has stopped a moment ago.
+        let Some(ready_ticks) = ready().map(|(_, catch_up)| catch_up.ready_ticks).min() else {
+            return Vec::new();
+        };
+        let is_self_healing = self.shared.is_self_healing;
         let mut promoted = Vec::new();
         let mut full = None;
-        for (id, catch_up) in &leader.catching_up {
+        for (id, _) in ready() {
             let Some(progress) = leader.progress.get(id) else { continue };
-            if catch_up.ready_ticks == 0 {
+            if is_self_healing
+                && progress.silent_ticks >= ready_ticks
+                && !crate::mutant!("stopped-joiner-votes")
+            {
                 continue;
             }
             if self.is_enough_for_new_voter(leader, progress.space) || crate::mutant!("full-learner-promoted")
@@ -200,9 +210,7 @@ impl Raft {
         if !voters.is_multiple_of(2) {
             return promoted;
         }
-        let is_voter_missing =
-            |id| leader.catching_up.get(id).is_some_and(|it| self.is_voter_missing(leader, it));
-        if self.shared.is_self_healing && promoted.iter().any(is_voter_missing) {
+        if is_self_healing && !promoted.is_empty() && self.is_voter_missing(leader, ready_ticks) {
             // Hold one back, so that the number of voters is odd.
             crate::sometimes!("healing/promotion-waits");
             promoted.pop();
@@ -213,9 +221,8 @@ impl Raft {
         promoted
     }
 
-    /// Whether some voter lacks the newest configuration, or has not answered since this learner became ready, or for an election
-    /// timeout if that is shorter. Looking only for a long silence would miss a voter that the operator has stopped a moment ago.
-    fn is_voter_missing(&self, leader: &Leader, learner: &CatchUp) -> bool {
+    /// Whether some voter lacks the newest configuration, or has not answered in the last `ticks`.
+    fn is_voter_missing(&self, leader: &Leader, ticks: u32) -> bool {
         let (index, configuration) = self.shared.configurations.newest();
         let timeout_ticks = self.shared.config.election_timeout_ticks;
         let voters = configuration.voters.iter().filter_map(|id| leader.progress.get(id));
@@ -223,7 +230,7 @@ impl Raft {
             .filter(|voter| {
                 !crate::mutant!("heal-joins-before-silence") || voter.silent_ticks >= timeout_ticks
             })
-            .any(|voter| voter.silent_ticks >= learner.ready_ticks || voter.matched < *index)
+            .any(|voter| voter.silent_ticks >= ticks || voter.matched < *index)
             && !crate::mutant!("heal-joins-beside-stopped")
     }
 }
@@ -328,6 +335,15 @@ mod tests {
         assert_eq!(promoted(3, 2, has_stopped), [4, 5]);
         assert_eq!(promoted(4, 2, has_stopped), [5]);
         assert_eq!(promoted(3, 1, |voter, _| voter.matched = Index(1)), [0; 0], "the voter is behind");
+    }
+
+    #[test]
+    fn a_learner_that_has_just_stopped_makes_no_pair_beside_a_stopped_voter() {
+        let promoted = promoted(3, 2, |voter, joiner| {
+            voter.silent_ticks = 3;
+            joiner.silent_ticks = 3;
+        });
+        assert_eq!(promoted, [0; 0]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::{Naming, Situation};
 use crate::address::overlap;
-use crate::core::{Change, Configuration, NodeId};
+use crate::core::{Change, Configuration, Member, NodeId};
 
 /// What a member has seen of the replacements in its cluster.
 #[derive(Default)]
@@ -102,7 +102,7 @@ pub fn may_replace_a_voter(learner: NodeId, configuration: &Configuration, namin
     (has_predecessor || has_namesakes) && !crate::mutant!("successor-starts-early")
 }
 
-/// An older member of `among` with the name or the address that `learner` has in `configuration`.
+/// An older member of `among` with the name or the address that `learner` has in `configuration`. A voter comes first.
 fn predecessor(
     learner: NodeId,
     configuration: &Configuration,
@@ -111,11 +111,10 @@ fn predecessor(
 ) -> Option<NodeId> {
     let own = configuration.nodes.get(&learner)?;
     let name = (naming.read)(&own.context);
-    for (&id, member) in among.nodes.range(..learner) {
+    let is_former_self = |member: &Member| {
         let has_same_name = !name.is_empty() && (naming.read)(&member.context) == name;
-        if has_same_name || overlap(&member.address, &own.address) {
-            return Some(id);
-        }
-    }
-    None
+        has_same_name || overlap(&member.address, &own.address)
+    };
+    let older = among.nodes.range(..learner).filter(|(_, member)| is_former_self(member));
+    older.map(|(id, _)| *id).min_by_key(|id| !among.voters.contains(id))
 }

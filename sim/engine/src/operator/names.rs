@@ -1,6 +1,7 @@
 //! The steps of an operator who gives a member the name, the address or the volume of another.
 
 use raft::core::NodeId;
+use raft::supervisor::decide::List;
 
 use super::growth::READY;
 use super::{Operator, PATIENCE_NS, Service, pods};
@@ -9,6 +10,8 @@ use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, SECOND};
 
 const FOURTH_POD: usize = 3;
+
+const NO_FOURTH_VOTER: &str = "no fourth voter is added beside a stopped one";
 
 impl<S: Service> Operator<'_, S> {
     /// A member moves to the pod of one that is down, with or without its name. The list may say so, and give the other one the free address.
@@ -174,9 +177,11 @@ impl<S: Service> Operator<'_, S> {
         })
         .await?;
         if stops_first && votes(new_id()) && votes(stopped_id) {
-            return Err(Failure::new("no fourth voter is added beside a stopped one", self.describe()));
+            return Err(Failure::new(NO_FOURTH_VOTER, self.describe()));
         }
-        if !keeps_address {
+        if keeps_address && stops_first {
+            self.replace_waiting_member(list, witness).await?;
+        } else if !keeps_address {
             self.wait(READY, || self.pods.configure(FOURTH_POD, |it| it.is_ready)).await?;
             if stops_first && votes(stopped_id) {
                 return Err(Failure::new(READY, self.describe()));
@@ -186,6 +191,27 @@ impl<S: Service> Operator<'_, S> {
         self.start_all();
         self.settle().await?;
         self.shrink().await
+    }
+
+    /// The fourth pod waits for its vote beside a stopped voter. It gets an empty volume, and perhaps another name.
+    async fn replace_waiting_member(&self, mut list: List, witness: usize) -> Result<(), Failure> {
+        let mut random = Random::stream(self.context.seed, "a waiting member is replaced");
+        let name = if random.chance(700) { FOURTH_POD + 2 } else { FOURTH_POD };
+        let address = list.remove(&pods::name(FOURTH_POD)).expect("it was listed");
+        list.insert(pods::name(name), address);
+        (0..=FOURTH_POD).for_each(|pod| self.pods.set_list(pod, list.clone()));
+        self.wipe(&[FOURTH_POD]);
+        self.pods.configure(FOURTH_POD, |it| it.name = name);
+        self.pods.start(FOURTH_POD);
+        self.pass(PATIENCE_NS).await?;
+        let voters =
+            self.pods.raft(witness).map(|raft| raft.membership().borrow().configuration.voters.len());
+        if voters.is_some_and(|voters| voters > 3) {
+            return Err(Failure::new(NO_FOURTH_VOTER, self.describe()));
+        }
+        self.wipe(&[FOURTH_POD]);
+        self.pods.configure(FOURTH_POD, |it| it.name = FOURTH_POD);
+        Ok(())
     }
 
     async fn shrink_to_three(&mut self) -> Result<(), Failure> {
