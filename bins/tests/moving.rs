@@ -156,6 +156,8 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
 
     first.process = None;
     second.start(&[&source(&first)]);
+    expect(&second, "get k", 2, "cannot confirm that it is current");
+    expect(&second, "get k --serializable", 0, "3");
     expect(&second, "promote", 1, "up to revision 4");
     expect(&second, "put k 9", 2, "takes no writes");
     expect(&second, "promote --accept-loss", 0, "the revision jumps");
@@ -200,6 +202,7 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     let watched = first.post("watch", "", r#"{"create_request": {"key": "aw=="}}"#).body;
     assert!(watched.contains("server stopped"), "{watched}");
     expect_dismissal(&first);
+    expect(&first, "get k", 2, "cannot confirm that it is current");
     drop((third, fourth));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");

@@ -282,12 +282,14 @@ impl ClusterMonitor {
         self.explain_exits().await;
     }
 
-    /// Whether the leader serves. A linearizable read shows it, also if it is refused because it needs a user.
+    /// Whether the leader serves. A linearizable read shows it, also if it is refused because it needs a user, or because the source of a copy
+    /// does not answer.
     async fn serves(&self) -> bool {
         match self.client.get("ready?").await {
             Ok(_) => true,
             Err(error) => {
                 matches!(error.reason(), ClientReason::Server { reason: ServerReason::Auth(_), .. })
+                    || error.reason().refused_because() == Some(kv::follow::NOT_CURRENT)
             }
         }
     }

@@ -31,7 +31,7 @@ enum Source {
         cluster: Option<u128>,
         _lock: DirLock,
     },
-    Cluster(Client),
+    Cluster(Client, Consistency),
 }
 
 /// Stands for a value, so that a whole side fits into memory.
@@ -104,8 +104,14 @@ impl Side {
 
     pub(super) async fn of_cluster(client: Client) -> Result<Self, Failure> {
         let count = Range { count_only: true, ..Range::of(KeyRange::Key("k".into())) };
-        let revision = client.range(count, Consistency::Linearizable).await?.revision;
-        Ok(Self::new(Source::Cluster(client), revision))
+        let (found, consistency) = match client.range(count.clone(), Consistency::Linearizable).await {
+            // A standby without its primary can still be compared.
+            Err(error) if error.reason().refused_because() == Some(kv::follow::NOT_CURRENT) => {
+                (client.range(count, Consistency::Serializable).await?, Consistency::Serializable)
+            }
+            found => (found?, Consistency::Linearizable),
+        };
+        Ok(Self::new(Source::Cluster(client, consistency), found.revision))
     }
 
     fn new(source: Source, revision: Revision) -> Self {
@@ -117,7 +123,7 @@ impl Side {
         match &self.source {
             Source::Directory { recovery, .. } => Some(recovery.plan().cluster),
             Source::Recovered { cluster, .. } => *cluster,
-            Source::Cluster(_) => None,
+            Source::Cluster(..) => None,
         }
     }
 
@@ -160,11 +166,8 @@ impl Side {
                 Err(error) => Err(Failure::NotDone(error.to_string())),
             },
             Source::Recovered { .. } => Ok(Some(Vec::new())),
-            Source::Cluster(client) => {
-                match client
-                    .range(Range { revision: Some(self.revision), ..range }, Consistency::Linearizable)
-                    .await
-                {
+            Source::Cluster(client, consistency) => {
+                match client.range(Range { revision: Some(self.revision), ..range }, *consistency).await {
                     Ok(found) => Ok(Some(found.kvs)),
                     Err(error) if error.reason().damaged_value().is_some() => Ok(None),
                     Err(error) => Err(error.into()),

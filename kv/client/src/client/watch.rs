@@ -37,12 +37,19 @@ impl Client {
         Ok(Watch { client: self.clone(), request, next })
     }
 
-    /// The revision of the store. It includes everything that was acknowledged before the call.
+    /// The revision of the store. It includes everything that was acknowledged before the call, unless the store is a copy.
     async fn newest_revision(&self) -> Result<Revision, ClientError> {
         // Any read returns the revision, and this one costs little.
         let range = KeyRange::Key(Bytes::from_static(b"\0"));
         let range = Range { keys_only: true, count_only: true, ..Range::of(range) };
-        Ok(self.range(range, Consistency::Linearizable).await?.revision)
+        let found = match self.range(range.clone(), Consistency::Linearizable).await {
+            // A copy of another store serves watches although it cannot confirm that it is current.
+            Err(error) if error.reason().refused_because().is_some() => {
+                self.range(range, Consistency::Serializable).await?
+            }
+            found => found?,
+        };
+        Ok(found.revision)
     }
 }
 

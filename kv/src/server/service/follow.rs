@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::parts::Follow;
 use super::{Api, Service};
 use crate::client::{ClientError, Consistency};
-use crate::command::{Caller, CommandBody, LeaseId, Operation, Response, Revision};
+use crate::command::{CommandBody, LeaseId, Operation, Response, Revision};
 use crate::follow::{Changes, FollowState, NO_SOURCE, NO_WRITES, NOT_CURRENT, Phase, Replay, Step};
 use crate::server::local::{Attached, run_on};
 use crate::state_machine::{KvReader, ReadError};
@@ -532,8 +532,7 @@ impl Api {
         node: &Attached,
         consistency: Consistency,
     ) -> Result<(), ServerReason> {
-        // Probes ask whether this cluster works.
-        if consistency == Consistency::Serializable || self.caller == Caller::Cluster {
+        if consistency == Consistency::Serializable {
             return Ok(());
         }
         let state = node.reader.follow().0;

@@ -219,7 +219,10 @@ impl Api {
 
     async fn reader_of_keys(&self, consistency: Consistency) -> Result<&KvReader, ClientError> {
         let node = self.up_to_date(consistency).await?;
-        self.confirm_with_source(node, consistency).await.map_err(|reason| self.local_error(reason))?;
+        // Probes ask whether this cluster works.
+        if self.caller != Caller::Cluster {
+            self.confirm_with_source(node, consistency).await.map_err(|reason| self.local_error(reason))?;
+        }
         Ok(&node.reader)
     }
 
@@ -233,7 +236,9 @@ impl Api {
     ) -> Result<RangeResult, ReadFailure> {
         self.service.local.options.requests.check_read(&range.range).map_err(ServerReason::from)?;
         let node = self.service.confirm(consistency, timeout).await?;
-        self.confirm_with_source(node, consistency).await?;
+        if !raft::mutant!("own-client-reads-copy") {
+            self.confirm_with_source(node, consistency).await?;
+        }
         self.read(&node.reader, range, page, &mut meter).await
     }
 

@@ -119,6 +119,14 @@ impl Client {
         let (bytes, written) = (Bytes::from(key.clone()), put(key.clone(), value.clone(), 0));
         let (mut found, mut wrote_at) = (None, None);
         let answer = match request {
+            Request::Get { .. } if self.uses_own_protocol() => {
+                self.get_with_own_client(bytes.clone()).await.map(|value| {
+                    Answer::Value(
+                        value
+                            .map(|value| found.insert(String::from_utf8_lossy(&value).into_owned()).as_str()),
+                    )
+                })
+            }
             Request::Get { .. } => self
                 .call(kv.range(pb::RangeRequest { key: bytes.clone(), ..Default::default() }))
                 .await
@@ -163,6 +171,21 @@ impl Client {
         };
         ended.expect("it is open");
         wrote_at.map_or(Ok(()), |revision| ledger.put(revision, bytes, value.into()))
+    }
+
+    /// In some runs, half of the reads come from raftkv's own client.
+    fn uses_own_protocol(&mut self) -> bool {
+        Random::stream(self.sites.context.seed, "own clients beside a switch").chance(200)
+            && self.random.chance(500)
+    }
+
+    async fn get_with_own_client(&mut self, key: Bytes) -> Result<Option<Bytes>, Status> {
+        let client = self.sites.own_client(self.random.range(ALL), self.random.next_u64());
+        let read = async {
+            let pair = client.get(key).await.map_err(|error| Status::unavailable(error.to_string()))?;
+            Ok(tonic::Response::new(pair.map(|pair| pair.value)))
+        };
+        self.call(read).await
     }
 
     /// Grants a lease, gives it keys, renews it for a while, and lets it expire.

@@ -137,6 +137,14 @@ impl Sites {
         Channel::to(self.network.of_host(CLIENTS), address).with_certificate("root")
     }
 
+    /// A client with raftkv's own protocol, which reads at any member.
+    pub(super) fn own_client(&self, host: usize, seed: u64) -> kv::client::Client {
+        let clock = Arc::new(crate::env::clock::SimClock::new(self.context.time.clone(), 0, 0));
+        let net = Arc::new(self.network.of_host(CLIENTS).with_certificate(Some("root")));
+        let options = kv::client::ClientOptions { spread_reads: true, seed, ..Default::default() };
+        kv::client::Client::new(clock, net, vec![own_address(host)], options).expect("the options are valid")
+    }
+
     pub(super) fn view(&self, host: usize) -> Option<FollowView> {
         let api = self.state.lock().1[host].api.clone()?;
         api.follow().view()
