@@ -112,7 +112,7 @@ pub enum FormationError {
     /// The cluster knows this member with another disk.
     #[error(
         "{by} at {address} knows {member} with another disk (incarnation {expected:016x}, this one has {found:016x}): \
-         restore its data directory, or remove {member} from the cluster and add a new member with another id and an \
+         mount its own volume again (no backup or older copy), or remove {member} from the cluster and add a new member with another id and an \
          empty directory"
     )]
     Wiped {

@@ -413,7 +413,7 @@ async fn a_node_with_a_wiped_disk_is_refused_with_the_reason() {
         let FormationError::Wiped { member, expected, .. } = &error else { panic!("{error}") };
         let incarnation = record.members[&NodeId(id)].incarnation;
         assert_eq!((member, *expected), (&NodeId(id), incarnation));
-        assert!(error.to_string().contains("restore its data directory, or remove"), "{error}");
+        assert!(error.to_string().contains("(no backup or older copy), or remove"), "{error}");
         assert_eq!(on_disk(&disks[victim]), None);
         assert!(
             !lines.with(&format!("n{id} does not have the disk that it joined with")).is_empty(),
