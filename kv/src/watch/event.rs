@@ -103,7 +103,7 @@ pub enum WatchError {
         /// The oldest readable revision.
         compacted: Revision,
     },
-    /// The node is stopping.
-    #[error("the node is stopping")]
+    /// The node is stopping, or cannot read an event until its value is repaired. Another member can go on with the watch.
+    #[error("the node is stopping, or waits for the repair of a damaged value")]
     Stopped,
 }

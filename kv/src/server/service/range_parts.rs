@@ -32,6 +32,10 @@ const ROOM_BYTES: usize = 8 << 20;
 /// The room of a range that is no larger than that. It soon frees its revision, and fits into the part of the pool that long ranges leave.
 const PAGE_ROOM_BYTES: usize = 3 << 20;
 
+/// How long a read waits before it fails for a damaged value. Its client retries at once, and fetches all earlier parts again. That
+/// should happen after the repair, and seldom while no member has a copy.
+const DAMAGE_PAUSE: Duration = Duration::from_secs(1);
+
 /// A part, and the range that it came from.
 type Part = (Vec<KeyValue>, Box<PinnedRange>);
 
@@ -172,7 +176,13 @@ impl RangeParts {
         *keep = None;
         let part = task.await.unwrap_or_else(|_| Err(ServerReason::from(Reason::Stopped).into()));
         self.next = None;
-        let (pairs, range) = part.map_err(|failure| self.api.read_error(failure))?;
+        let (pairs, range) = match part.map_err(|failure| self.api.read_error(failure)) {
+            Err(error) if error.reason().damaged_value().is_some() => {
+                self.api.sleep(DAMAGE_PAUSE).await;
+                return Err(error);
+            }
+            part => part?,
+        };
         self.meter.add_pairs(&pairs);
         self.read_ahead(range);
         Ok(Some(pairs))
