@@ -157,6 +157,7 @@ impl Raft {
         }
         let last = self.shared.log.last_index();
         let timeout_ticks = self.shared.config.election_timeout_ticks;
+        let missing_voters = leader.missing_voters(&self.shared, timeout_ticks);
         // No round is shorter than a write, and it may have to wait for another one. So a learner need not beat the voters.
         let voters = self.shared.configurations.current().voters.iter();
         let write_ticks = voters.filter_map(|id| Some(leader.progress.get(id)?.latency.usual_ticks())).min();
@@ -168,6 +169,11 @@ impl Raft {
                 catch_up.last_round_while_behind = leader.reads.round;
             }
             catch_up.tick(matched, last, round_ticks_max);
+            // A voter has returned. The operator may have stopped the waiting learner just before, so it must answer again.
+            if missing_voters < catch_up.missing_voters && !crate::mutant!("stopped-joiner-votes") {
+                catch_up.ready_ticks = 0;
+            }
+            catch_up.missing_voters = missing_voters;
             let is_ready = leader.progress.get(id).is_some_and(|it| catch_up.is_ready(it, timeout_ticks));
             catch_up.ready_ticks = if is_ready { timeout_ticks.min(catch_up.ready_ticks + 1) } else { 0 };
         }
@@ -210,7 +216,7 @@ impl Raft {
         if !voters.is_multiple_of(2) {
             return promoted;
         }
-        if is_self_healing && !promoted.is_empty() && self.is_voter_missing(leader, ready_ticks) {
+        if is_self_healing && !promoted.is_empty() && leader.missing_voters(&self.shared, ready_ticks) > 0 {
             // Hold one back, so that the number of voters is odd.
             crate::sometimes!("healing/promotion-waits");
             promoted.pop();
@@ -220,24 +226,18 @@ impl Raft {
         }
         promoted
     }
-
-    /// Whether some voter lacks the newest configuration, or has not answered in the last `ticks`.
-    fn is_voter_missing(&self, leader: &Leader, ticks: u32) -> bool {
-        let (index, configuration) = self.shared.configurations.newest();
-        let timeout_ticks = self.shared.config.election_timeout_ticks;
-        let voters = configuration.voters.iter().filter_map(|id| leader.progress.get(id));
-        voters
-            .filter(|voter| {
-                !crate::mutant!("heal-joins-before-silence") || voter.silent_ticks >= timeout_ticks
-            })
-            .any(|voter| voter.silent_ticks >= ticks || voter.matched < *index)
-            && !crate::mutant!("heal-joins-beside-stopped")
-    }
 }
 
 impl CatchUp {
     fn new(goal: Index) -> Self {
-        Self { goal, ticks: 0, is_close: false, last_round_while_behind: 0, ready_ticks: 0 }
+        Self {
+            goal,
+            ticks: 0,
+            is_close: false,
+            last_round_while_behind: 0,
+            ready_ticks: 0,
+            missing_voters: 0,
+        }
     }
 
     /// Whether the learner answers, has caught up, and has reported its disk space since.
@@ -282,6 +282,20 @@ impl Leader {
         }
     }
 
+    /// How many voters lack the newest configuration, or have not answered in the last `ticks`.
+    fn missing_voters(&self, shared: &Shared, ticks: u32) -> usize {
+        let (index, configuration) = shared.configurations.newest();
+        let timeout_ticks = shared.config.election_timeout_ticks;
+        let voters = configuration.voters.iter().filter_map(|id| self.progress.get(id));
+        voters
+            .filter(|voter| voter.silent_ticks >= ticks || voter.matched < *index)
+            .filter(|voter| {
+                !crate::mutant!("heal-joins-before-silence") || voter.silent_ticks >= timeout_ticks
+            })
+            .filter(|_| !crate::mutant!("heal-joins-beside-stopped"))
+            .count()
+    }
+
     /// Stops sending to the removed members for which `is_done` returns true.
     fn stop_tracking(&mut self, is_done: impl Fn(NodeId, &Leaving) -> bool) {
         let done: Vec<NodeId> =
@@ -303,9 +317,8 @@ mod tests {
     use super::*;
     use crate::core::{Boot, Config, Configuration, Member, Space};
 
-    /// Whom the leader 1 of `voters` promotes, of `joiners` that have been ready for three ticks. `change` adjusts the last voter, and
-    /// the last joiner.
-    fn promoted(voters: u64, joiners: u64, change: impl Fn(&mut Progress, &mut Progress)) -> Vec<u64> {
+    /// The leader 1 of `voters`, with `joiners` that have been ready for three ticks. All have the log, and have just answered.
+    fn leader_with(voters: u64, joiners: u64) -> Raft {
         let configuration = Configuration::of_voters((1..=voters).map(NodeId));
         let mut raft = Raft::new(Config::new(NodeId(1)), Boot::new(configuration.clone())).unwrap();
         raft.shared.is_self_healing = true;
@@ -317,13 +330,47 @@ mod tests {
         raft.append_configuration(Entry { term: raft.shared.term(), index: Index(2), payload });
 
         let Role::Leader(leader) = &mut raft.role else { panic!("it leads") };
-        leader.progress.values_mut().for_each(|progress| progress.matched = Index(2));
-        leader.catching_up.values_mut().for_each(|catch_up| catch_up.ready_ticks = 3);
-        let mut voter = leader.progress.remove(&NodeId(voters)).unwrap();
-        change(&mut voter, leader.progress.get_mut(&NodeId(voters + joiners)).unwrap());
-        leader.progress.insert(NodeId(voters), voter);
+        for progress in leader.progress.values_mut() {
+            progress.matched = Index(2);
+            progress.acked_round = 1;
+        }
+        for catch_up in leader.catching_up.values_mut() {
+            catch_up.is_close = true;
+            catch_up.ready_ticks = 3;
+        }
+        raft
+    }
+
+    fn progress(raft: &mut Raft, id: u64) -> &mut Progress {
+        let Role::Leader(leader) = &mut raft.role else { panic!("it leads") };
+        leader.progress.get_mut(&NodeId(id)).unwrap()
+    }
+
+    /// Whom that leader promotes. `change` adjusts the last voter, and the last joiner.
+    fn promoted(voters: u64, joiners: u64, change: impl Fn(&mut Progress, &mut Progress)) -> Vec<u64> {
+        let mut raft = leader_with(voters, joiners);
+        let mut voter = progress(&mut raft, voters).clone();
+        change(&mut voter, progress(&mut raft, voters + joiners));
+        *progress(&mut raft, voters) = voter;
+        to_promote(&raft)
+    }
+
+    fn to_promote(raft: &Raft) -> Vec<u64> {
         let Role::Leader(leader) = &raft.role else { panic!("it leads") };
         raft.learners_to_promote(leader).into_iter().map(|id| id.0).collect()
+    }
+
+    #[test]
+    fn a_waiting_learner_must_answer_again_after_a_voter_has_returned() {
+        let mut raft = leader_with(3, 1);
+        progress(&mut raft, 3).silent_ticks = 1_000;
+        raft.tick_catching_up();
+        progress(&mut raft, 3).silent_ticks = 0;
+        progress(&mut raft, 4).silent_ticks = 2;
+        raft.tick_catching_up();
+        assert_eq!(to_promote(&raft), [0; 0]);
+        progress(&mut raft, 4).silent_ticks = 0;
+        assert_eq!(to_promote(&raft), [4]);
     }
 
     #[test]

@@ -216,6 +216,8 @@ pub(super) struct CatchUp {
     pub(super) last_round_while_behind: u64,
     /// For how many ticks the learner has been ready for its vote, up to an election timeout.
     pub(super) ready_ticks: u32,
+    /// How many voters were silent or behind at the last tick.
+    pub(super) missing_voters: usize,
 }
 
 /// A leadership transfer in progress (§3.10).

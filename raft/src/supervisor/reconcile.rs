@@ -218,9 +218,9 @@ impl<R: Send + 'static> Rounds<'_, R> {
 
     /// Warns of learners that wait for a silent voter, and of those that may be forgotten [`Successors`], which are kept only in memory.
     fn warn_of_missing_votes(&mut self, situation: &Situation<'_>) {
-        if let Some((NodeId(learner), NodeId(voter))) = situation.joiner_beside_silent_voter() {
+        if let Some((NodeId(learner), NodeId(voter))) = situation.joiner_beside_missing_voter() {
             self.warnings.insert(format!(
-                "member {learner} gets no vote while member {voter} is silent, because that would only enlarge the majority; start, replace or remove member {voter}, or add a second new member"
+                "member {learner} gets no vote while member {voter} is silent or behind, because that would only enlarge the majority; repair, replace or remove member {voter}, or add a second new member"
             ));
         }
         for NodeId(id) in situation.learners_that_would_add_tolerance() {

@@ -222,11 +222,26 @@ impl Changing {
     }
 
     /// Waits until the leader has made `id` a voter.
-    pub(super) async fn wait_for_vote(&self, id: NodeId, wait: Duration) -> Result<Option<View>, Failure> {
-        self.wait(id, wait, |view| {
+    pub(super) async fn wait_for_vote(&self, id: NodeId, wait: Duration) -> Result<(), Failure> {
+        // Without self-healing, the vote soon follows the log.
+        let mut noticed_from = Some(RealClock.now() + REPORT_PATIENCE);
+        let mut notice = None;
+        let votes = |view: &View| {
+            notice = view.missing_voter_notice(id);
+            if let Some(notice) = &notice
+                && noticed_from.take_if(|from| RealClock.now() >= *from).is_some()
+            {
+                eprintln!("{notice}");
+            }
             view.membership.is_settled() && view.membership.configuration.voters.contains(&id)
-        })
-        .await
+        };
+        match (self.wait(id, wait, votes).await?, notice) {
+            (Some(_), _) => Ok(()),
+            (None, Some(notice)) => {
+                Err(Failure::Negative(format!("member {} has no vote yet; {notice}", id.0)))
+            }
+            (None, None) => Err(self.still_behind(id, "it becomes a voter as soon as it has").await),
+        }
     }
 
     /// Waits until `id` answers reads. A member can vote before it has applied its log. Looks at least once.

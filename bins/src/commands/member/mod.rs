@@ -138,10 +138,11 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
                 id.0
             )));
         }
+        Some(MemberRole::Joining) if args.learner => return Err(is_joining(id)),
         Some(MemberRole::Joining) if wait.is_zero() => "is joining",
         _ => {
             if !wait.is_zero() {
-                wait_for_vote(&changing, &view, id, wait).await?;
+                changing.wait_for_vote(id, wait).await?;
             }
             let not_yet = "votes, but does not answer reads yet; `raftkv status` says why";
             match changing.wait_for_reads(id, deadline.since(RealClock.now())).await? {
@@ -156,25 +157,11 @@ async fn add(args: AddArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn wait_for_vote(
-    changing: &Changing,
-    view: &View,
-    id: NodeId,
-    wait: std::time::Duration,
-) -> Result<(), Failure> {
-    if let Some(notice) = view.silent_voter_notice(id) {
-        eprintln!("raftkv: {notice}");
-    }
-    if changing.wait_for_vote(id, wait).await?.is_some() {
-        return Ok(());
-    }
-    if let Ok(view) = View::of(&changing.client).await
-        && view.matched(id) >= Some(view.leader.commit)
-        && let Some(notice) = view.silent_voter_notice(id)
-    {
-        return Err(Failure::Negative(format!("member {} has the log, but no vote yet; {notice}", id.0)));
-    }
-    Err(changing.still_behind(id, "it becomes a voter as soon as it has").await)
+/// The failure of a command that is to keep `id` from voting, although it is joining.
+fn is_joining(NodeId(id): NodeId) -> Failure {
+    Failure::NotDone(format!(
+        "member {id} is joining, and gets a vote by itself; demote it once it votes, or remove it"
+    ))
 }
 
 /// Returns false if the member answers, but lacks the call for health, as 0.3.0 does. The others take it for healthy as soon as it has the log.
@@ -230,6 +217,7 @@ async fn demote(args: MemberIdArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
             changing.print_done(&format!("member {} is a learner already", id.0)).await?;
             return Ok(ExitCode::SUCCESS);
         }
+        Some(MemberRole::Joining) => return Err(is_joining(id)),
         Some(_) => {}
     }
     let changes = vec![Change::Demote(id)];

@@ -86,7 +86,7 @@ fn the_list_shows_unknown_values_of_a_new_leader() {
          3   voter          unknown  unknown  no       7 of 20\n\
          4   learner        new:41   new:40   yes      12 of 20\n\
          member 4 has new:41,new:40 in the leader's configuration file and h:41,h:40 in the cluster's list: \
-         correct the file, or run raftkv member update 4=new:41,new:40\n"
+         correct the file and restart the leader, or run raftkv member update 4=new:41,new:40\n"
     );
     let json = &view.json()["members"];
     assert_eq!((&json[0]["answers"], &json[0]["matched"]), (&json!(null), &json!(null)));
@@ -167,8 +167,8 @@ fn a_learner_has_caught_up_after_a_quick_round() {
 #[test]
 fn a_new_member_is_told_of_a_silent_voter_only_if_it_would_make_the_voters_even() {
     let mut view = view();
-    assert!(view.silent_voter_notice(NodeId(4)).unwrap().starts_with("member 3 does not answer"));
-    assert_eq!(view.silent_voter_notice(NodeId(1)), None);
+    assert!(view.missing_voter_notice(NodeId(4)).unwrap().starts_with("member 3 is silent"));
+    assert_eq!(view.missing_voter_notice(NodeId(1)), None);
     view.membership.configuration.voters.remove(&NodeId(1));
-    assert_eq!(view.silent_voter_notice(NodeId(4)), None);
+    assert_eq!(view.missing_voter_notice(NodeId(4)), None);
 }

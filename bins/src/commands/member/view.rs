@@ -84,16 +84,19 @@ impl View {
         self.health().members.get(&id).is_some_and(|health| health.has(Obstacle::ShortOfSpace))
     }
 
-    /// Says what a joining learner waits for if the leader is self-healing, which the view does not tell.
-    pub(super) fn silent_voter_notice(&self, NodeId(learner): NodeId) -> Option<String> {
+    /// Says what a joining learner that has the log waits for, if the leader is self-healing. The view does not tell whether it is.
+    pub(super) fn missing_voter_notice(&self, learner: NodeId) -> Option<String> {
         let voters = &self.membership.configuration.voters;
-        if voters.len().is_multiple_of(2) || voters.contains(&NodeId(learner)) {
+        let has_configuration = |id| self.matched(id) >= Some(self.membership.index);
+        if voters.len().is_multiple_of(2) || voters.contains(&learner) || !has_configuration(learner) {
             return None;
         }
-        let NodeId(voter) = voters.iter().find(|id| self.answers(**id) == Some(false))?;
+        let is_missing = |id: &&NodeId| self.answers(**id) == Some(false) || !has_configuration(**id);
+        let NodeId(voter) = voters.iter().find(is_missing)?;
         Some(format!(
-            "member {voter} does not answer. With self-healing, member {learner} gets no vote until you start, replace or remove member \
-             {voter}, or add a second new member"
+            "member {voter} is silent or behind. With self-healing, member {} gets no vote until you repair or remove member {voter}, \
+             or add a second new member",
+            learner.0
         ))
     }
 
@@ -175,7 +178,7 @@ impl View {
             let listed = self.listed(id);
             remarks.push(format!(
                 "member {id} has {peer},{client} in the leader's configuration file and {},{} in the cluster's list: \
-                 correct the file, or run raftkv member update {id}={peer},{client}",
+                 correct the file and restart the leader, or run raftkv member update {id}={peer},{client}",
                 listed.peer,
                 listed.client,
                 id = id.0

@@ -210,14 +210,15 @@ impl Situation<'_> {
         self.configuration.joining.intersection(&self.caught_up).next().copied()
     }
 
-    /// A joining learner that gets no vote because that would make the number of voters even, and the silent voter that it waits for.
+    /// A joining learner that gets no vote because that would make the number of voters even, and the voter that it waits for. That
+    /// one is silent, or cannot keep up, as with a full disk.
     #[cfg(feature = "node")]
-    pub(crate) fn joiner_beside_silent_voter(&self) -> Option<(NodeId, NodeId)> {
+    pub(crate) fn joiner_beside_missing_voter(&self) -> Option<(NodeId, NodeId)> {
         let voters = &self.configuration.voters;
         if voters.len().is_multiple_of(2) {
             return None;
         }
-        self.caught_up_joiner().zip(voters.intersection(&self.silent).next().copied())
+        self.caught_up_joiner().zip(voters.difference(&self.caught_up).next().copied())
     }
 
     /// The listed names and addresses without a member that answers.

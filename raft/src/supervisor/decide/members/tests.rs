@@ -74,9 +74,10 @@ fn only_silent_members_with_a_successor_or_without_a_listed_name_are_removed() {
 #[test]
 fn a_joining_learner_that_waits_for_a_silent_voter_is_reported() {
     let reported = |members, silent: &[u64], behind: &[u64]| {
-        judge(&configuration(members), silent, behind, |it| it.joiner_beside_silent_voter())
+        judge(&configuration(members), silent, behind, |it| it.joiner_beside_missing_voter())
     };
     assert_eq!(reported("1a 2b 3c 4d+", &[3], &[]), Some((NodeId(4), NodeId(3))));
+    assert_eq!(reported("1a 2b 3c 4d+", &[], &[3]), Some((NodeId(4), NodeId(3))));
     assert_eq!(reported("1a 2b 3c 4d+", &[], &[]), None);
     assert_eq!(reported("1a 2b 3c 4d+", &[3], &[4]), None);
     assert_eq!(reported("1a 2b 3c 4d 5e+", &[3], &[]), None);
