@@ -176,13 +176,7 @@ impl RangeParts {
         *keep = None;
         let part = task.await.unwrap_or_else(|_| Err(ServerReason::from(Reason::Stopped).into()));
         self.next = None;
-        let (pairs, range) = match part.map_err(|failure| self.api.read_error(failure)) {
-            Err(error) if error.reason().damaged_value().is_some() => {
-                self.api.sleep(DAMAGE_PAUSE).await;
-                return Err(error);
-            }
-            part => part?,
-        };
+        let (pairs, range) = part.map_err(|failure| self.api.read_error(failure))?;
         self.meter.add_pairs(&pairs);
         self.read_ahead(range);
         Ok(Some(pairs))
@@ -200,8 +194,13 @@ impl RangeParts {
         let (keep, asked) = oneshot::channel();
         let task = tokio::spawn(async move {
             let (pairs, range) = read.await?;
-            let pairs = pairs.map_err(|error| service.read_failure(error.into()))?;
             let clock = &*service.local.clock;
+            let is_damaged = pairs.as_ref().is_err_and(|error| error.damaged_value().is_some());
+            let pairs = pairs.map_err(|error| service.read_failure(error.into()));
+            if is_damaged && !raft::mutant!("damaged-range-unpaced") {
+                clock::sleep(clock, DAMAGE_PAUSE).await;
+            }
+            let pairs = pairs?;
             let compacted = async {
                 if clock.now() < pinned_until {
                     clock.sleep_until(pinned_until).await;

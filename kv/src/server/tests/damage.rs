@@ -291,6 +291,16 @@ fn the_last_copy_of_a_value_is_not_given_up_while_it_cannot_be_read() {
     });
 }
 
+/// `k0` is intact, and `k1` is missing. Without the pause, a client would fetch `k0` again and again.
+async fn expect_pause_before_range_fails(api: &Api) {
+    let range = Range::of(KeyRange::Prefix("k".into()));
+    let found = api.data().range_in_parts(range, Consistency::Serializable, 1, |_, bytes| bytes).await;
+    let mut parts = found.unwrap().1.unwrap();
+    parts.next().await.unwrap();
+    assert!(clock::timeout(&clock::RealClock, Duration::from_millis(500), parts.next()).await.is_err());
+    assert!(is_temporary(&parts.next().await.unwrap_err()));
+}
+
 #[test]
 #[ignore = "ci tier"]
 fn a_value_is_lost_only_when_every_member_has_said_so() {
@@ -304,6 +314,7 @@ fn a_value_is_lost_only_when_every_member_has_said_so() {
         for key in ["k1", "k2"] {
             assert!(is_temporary(&members.get(0, key).await.unwrap_err()));
         }
+        expect_pause_before_range_fails(&members.api(0)).await;
         members.nodes[2] = members.started(2).await;
         for at in 0..3 {
             let damage = || members.api(at).monitor().value_damage();
