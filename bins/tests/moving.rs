@@ -156,7 +156,8 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
 
     first.process = None;
     second.start(&[&source(&first)]);
-    expect(&second, "get k", 2, "cannot confirm that it is current");
+    let refused = raftkv(&["get", "k", "--endpoints", &second.client, "--timeout", "5"], "");
+    assert!(stderr(&refused).contains("cannot confirm that it is current"), "{}", stderr(&refused));
     expect(&second, "get k --serializable", 0, "3");
     expect(&second, "promote", 1, "up to revision 4");
     expect(&second, "put k 9", 2, "takes no writes");

@@ -169,11 +169,11 @@ impl Raft {
                 catch_up.last_round_while_behind = leader.reads.round;
             }
             catch_up.tick(matched, last, round_ticks_max);
-            // A voter has returned. The operator may have stopped the waiting learner just before, so it must answer again.
-            if missing_voters < catch_up.missing_voters && !crate::mutant!("stopped-joiner-votes") {
+            // A voter has returned. The operator may have stopped the waiting learner just before, so all must answer again.
+            if missing_voters < catch_up.missing_voters_before && !crate::mutant!("stopped-joiner-votes") {
                 catch_up.ready_ticks = 0;
             }
-            catch_up.missing_voters = missing_voters;
+            catch_up.missing_voters_before = missing_voters;
             let is_ready = leader.progress.get(id).is_some_and(|it| catch_up.is_ready(it, timeout_ticks));
             catch_up.ready_ticks = if is_ready { timeout_ticks.min(catch_up.ready_ticks + 1) } else { 0 };
         }
@@ -191,7 +191,7 @@ impl Raft {
         let ready = || leader.catching_up.iter().filter(|(_, catch_up)| catch_up.ready_ticks > 0);
         // With self-healing, a member counts only if it has answered since the last of these learners became ready. Looking only for a long
         // silence would miss a member that the operator has stopped a moment ago.
-        let Some(ready_ticks) = ready().map(|(_, catch_up)| catch_up.ready_ticks).min() else {
+        let Some(window_ticks) = ready().map(|(_, catch_up)| catch_up.ready_ticks).min() else {
             return Vec::new();
         };
         let is_self_healing = self.shared.is_self_healing;
@@ -200,7 +200,7 @@ impl Raft {
         for (id, _) in ready() {
             let Some(progress) = leader.progress.get(id) else { continue };
             if is_self_healing
-                && progress.silent_ticks >= ready_ticks
+                && progress.silent_ticks >= window_ticks
                 && !crate::mutant!("stopped-joiner-votes")
             {
                 continue;
@@ -216,7 +216,7 @@ impl Raft {
         if !voters.is_multiple_of(2) {
             return promoted;
         }
-        if is_self_healing && !promoted.is_empty() && leader.missing_voters(&self.shared, ready_ticks) > 0 {
+        if is_self_healing && !promoted.is_empty() && leader.missing_voters(&self.shared, window_ticks) > 0 {
             // Hold one back, so that the number of voters is odd.
             crate::sometimes!("healing/promotion-waits");
             promoted.pop();
@@ -236,7 +236,7 @@ impl CatchUp {
             is_close: false,
             last_round_while_behind: 0,
             ready_ticks: 0,
-            missing_voters: 0,
+            missing_voters_before: 0,
         }
     }
 

@@ -217,7 +217,7 @@ pub(super) struct CatchUp {
     /// For how many ticks the learner has been ready for its vote, up to an election timeout.
     pub(super) ready_ticks: u32,
     /// How many voters were silent or behind at the last tick.
-    pub(super) missing_voters: usize,
+    pub(super) missing_voters_before: usize,
 }
 
 /// A leadership transfer in progress (§3.10).

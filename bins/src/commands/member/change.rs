@@ -191,7 +191,7 @@ impl Changing {
         let progress = progress(id);
         let mut has_warned = false;
         // A member that was just added needs a moment to answer.
-        let mut silence_noted_from = Some(RealClock.now() + REPORT_PATIENCE);
+        let mut warn_of_silence_at = Some(RealClock.now() + REPORT_PATIENCE);
         let result = loop {
             match View::of(&self.client).await {
                 Ok(view) if done(&view) => break Some(view),
@@ -205,7 +205,7 @@ impl Changing {
                         });
                     }
                     let is_silent = !view.health().members.contains_key(&id);
-                    if silence_noted_from.take_if(|from| is_silent && RealClock.now() >= *from).is_some() {
+                    if warn_of_silence_at.take_if(|at| is_silent && RealClock.now() >= *at).is_some() {
                         progress.suspend(|| eprintln!("node {} does not answer; check that it runs", id.0));
                     }
                 }
@@ -224,12 +224,12 @@ impl Changing {
     /// Waits until the leader has made `id` a voter.
     pub(super) async fn wait_for_vote(&self, id: NodeId, wait: Duration) -> Result<(), Failure> {
         // Without self-healing, the vote soon follows the log.
-        let mut noticed_from = Some(RealClock.now() + REPORT_PATIENCE);
+        let mut warn_at = Some(RealClock.now() + REPORT_PATIENCE);
         let mut notice = None;
         let votes = |view: &View| {
             notice = view.missing_voter_notice(id);
             if let Some(notice) = &notice
-                && noticed_from.take_if(|from| RealClock.now() >= *from).is_some()
+                && warn_at.take_if(|at| RealClock.now() >= *at).is_some()
             {
                 eprintln!("{notice}");
             }

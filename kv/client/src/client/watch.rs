@@ -25,7 +25,7 @@ pub struct Watch {
 
 impl Client {
     /// Starts a watch. Without a first revision in the request, it reports all changes that begin after this call has
-    /// returned, and none that was acknowledged before the call.
+    /// returned, and none that was acknowledged before the call. A standby without its source may also report such changes.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -526,11 +526,13 @@ impl Service {
 }
 
 impl Api {
-    /// Extends a confirmed read of keys to the source, if this cluster follows one.
+    /// Extends a confirmed read of keys to the source, if this cluster follows one. The client waits for `timeout`, and should get a
+    /// refusal before that has passed.
     pub(super) async fn confirm_with_source(
         &self,
         node: &Attached,
         consistency: Consistency,
+        timeout: Duration,
     ) -> Result<(), ServerReason> {
         if consistency == Consistency::Serializable {
             return Ok(());
@@ -552,6 +554,7 @@ impl Api {
             };
             self.follow().until(|view| view.revision >= wanted || !is_copy()).await;
         });
-        clock::timeout(&*self.service.local.clock, PATIENCE, confirmed).await.map_err(|_| refusal())
+        let patience = PATIENCE.min(timeout * 3 / 4);
+        clock::timeout(&*self.service.local.clock, patience, confirmed).await.map_err(|_| refusal())
     }
 }

@@ -219,9 +219,10 @@ impl Api {
 
     async fn reader_of_keys(&self, consistency: Consistency) -> Result<&KvReader, ClientError> {
         let node = self.up_to_date(consistency).await?;
-        // Probes ask whether this cluster works.
+        // Health probes must pass on a standby without its source.
         if self.caller != Caller::Cluster {
-            self.confirm_with_source(node, consistency).await.map_err(|reason| self.local_error(reason))?;
+            let confirmed = self.confirm_with_source(node, consistency, REQUEST_TIMEOUT).await;
+            confirmed.map_err(|reason| self.local_error(reason))?;
         }
         Ok(&node.reader)
     }
@@ -236,8 +237,9 @@ impl Api {
     ) -> Result<RangeResult, ReadFailure> {
         self.service.local.options.requests.check_read(&range.range).map_err(ServerReason::from)?;
         let node = self.service.confirm(consistency, timeout).await?;
+        // Clients of the own protocol run as `Caller::Cluster` too, but are no probes.
         if !raft::mutant!("own-client-reads-copy") {
-            self.confirm_with_source(node, consistency).await?;
+            self.confirm_with_source(node, consistency, timeout).await?;
         }
         self.read(&node.reader, range, page, &mut meter).await
     }

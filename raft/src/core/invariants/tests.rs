@@ -251,7 +251,7 @@ fn membership() {
             is_close: false,
             last_round_while_behind: 0,
             ready_ticks: 0,
-            missing_voters: 0,
+            missing_voters_before: 0,
         };
         led(raft).catching_up.insert(NodeId(3), round);
     });

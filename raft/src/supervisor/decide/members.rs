@@ -105,7 +105,7 @@ impl Situation<'_> {
             };
             let gone: Vec<NodeId> = ids.filter(is_gone).collect();
             let is_voter = |id: &NodeId| self.configuration.voters.contains(id);
-            // Only a vote is passed on. The successor of a joining learner joins too, and the core decides when it votes.
+            // Removing a learner promotes nobody, even if it was waiting for a vote.
             let frees_a_vote = |id: &NodeId| {
                 is_voter(id) || (crate::mutant!("joiner-passes-on-a-vote") && self.is_to_vote(*id))
             };
