@@ -182,7 +182,11 @@ impl Client {
     async fn get_with_own_client(&mut self, key: Bytes) -> Result<Option<Bytes>, Status> {
         // Behind fronts, the old members stand for etcd. A client that bypasses the fronts gets no guarantee.
         let hosts = if self.sites.layout.has_fronts { NEW } else { ALL };
-        let client = self.sites.own_client(self.random.range(hosts), self.random.next_u64());
+        let host = self.random.range(hosts);
+        let client = self.sites.own_client(host, self.random.next_u64());
+        if let Some((_, address)) = self.ledger.lock().sent.last_mut() {
+            *address = own_address(host);
+        }
         let read = async {
             let pair = client.get(key).await.map_err(|error| Status::unavailable(error.to_string()))?;
             Ok(tonic::Response::new(pair.map(|pair| pair.value)))
