@@ -118,7 +118,8 @@ impl Operator {
         let mut kv = KvClient::new(self.member_of(source.clone()));
         let _ = self.client.call(kv.put(put(SECRET, "", 0))).await;
         self.expect_stranger_refused(host, is_cut_off || is_only_witness).await?;
-        if is_only_witness {
+        // A witness without its first snapshot has no keys to refuse, and may not have heard of the users yet.
+        if is_only_witness && self.sites.view(host).is_none_or(|it| it.revision > 1) {
             self.note("the source is lost");
             self.sites.separate(host, source);
             for other in others() {
