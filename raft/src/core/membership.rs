@@ -284,6 +284,9 @@ impl Leader {
 
     /// How many voters lack the newest configuration, or have not answered in the last `ticks`.
     fn missing_voters(&self, shared: &Shared, ticks: u32) -> usize {
+        if crate::mutant!("heal-joins-beside-stopped") {
+            return 0;
+        }
         let (index, configuration) = shared.configurations.newest();
         let timeout_ticks = shared.config.election_timeout_ticks;
         let voters = configuration.voters.iter().filter_map(|id| self.progress.get(id));
@@ -292,7 +295,6 @@ impl Leader {
             .filter(|voter| {
                 !crate::mutant!("heal-joins-before-silence") || voter.silent_ticks >= timeout_ticks
             })
-            .filter(|_| !crate::mutant!("heal-joins-beside-stopped"))
             .count()
     }
 

@@ -90,16 +90,24 @@ impl Successors {
 
 /// Whether the leader may give `learner` the vote of another member by itself. Otherwise the learner waits for the operator.
 ///
-/// That member has its name or its address. After a swap of volumes, it is instead one of two voters with the same name.
+/// That member has its name or its address. It may be newer, if an old learner's volume was started in its place. After a swap of
+/// volumes, it is instead one of two voters with the same name.
 #[must_use]
 pub fn may_replace_a_voter(learner: NodeId, configuration: &Configuration, naming: Naming) -> bool {
-    let former = predecessor(learner, configuration, configuration, naming);
-    let has_predecessor = former.is_some_and(|id| configuration.voters.contains(&id));
+    let Some(own) = configuration.nodes.get(&learner) else { return false };
+    let voters = || configuration.voters.iter().filter_map(|id| configuration.nodes.get(id));
+    let has_place_of_voter = voters().any(|voter| has_same_place(own, voter, naming));
     let mut names = BTreeSet::new();
-    let voters = configuration.voters.iter().filter_map(|id| configuration.nodes.get(id));
-    let has_namesakes =
-        voters.map(|voter| (naming.read)(&voter.context)).any(|name| !name.is_empty() && !names.insert(name));
-    (has_predecessor || has_namesakes) && !crate::mutant!("successor-starts-early")
+    let mut voter_names = voters().map(|voter| (naming.read)(&voter.context));
+    let has_namesakes = voter_names.any(|name| !name.is_empty() && !names.insert(name));
+    (has_place_of_voter || has_namesakes) && !crate::mutant!("successor-starts-early")
+}
+
+/// Whether two members have the same name, or an address in common.
+fn has_same_place(one: &Member, other: &Member, naming: Naming) -> bool {
+    let name = (naming.read)(&one.context);
+    let has_same_name = !name.is_empty() && (naming.read)(&other.context) == name;
+    has_same_name || overlap(&one.address, &other.address)
 }
 
 /// An older member of `among` with the name or the address that `learner` has in `configuration`. A voter comes first.
@@ -110,11 +118,6 @@ fn predecessor(
     naming: Naming,
 ) -> Option<NodeId> {
     let own = configuration.nodes.get(&learner)?;
-    let name = (naming.read)(&own.context);
-    let is_former_self = |member: &Member| {
-        let has_same_name = !name.is_empty() && (naming.read)(&member.context) == name;
-        has_same_name || overlap(&member.address, &own.address)
-    };
-    let older = among.nodes.range(..learner).filter(|(_, member)| is_former_self(member));
+    let older = among.nodes.range(..learner).filter(|(_, member)| has_same_place(own, member, naming));
     older.map(|(id, _)| *id).min_by_key(|id| !among.voters.contains(id))
 }

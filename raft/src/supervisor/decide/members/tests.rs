@@ -13,7 +13,8 @@ const NAMING: Naming = Naming {
 fn configuration(members: &str) -> Configuration {
     let mut configuration = Configuration::default();
     for word in members.split(' ') {
-        let (id, name) = (NodeId(word[..1].parse().unwrap()), word[1..].trim_end_matches(['?', '+']));
+        let id = NodeId(word[..1].parse().unwrap());
+        let name = word[1..].trim_end_matches(['?', '+']);
         let member =
             Member { incarnation: id.0, address: format!("{name}:1"), context: (NAMING.write)(name) };
         configuration.nodes.insert(id, member);
@@ -272,6 +273,7 @@ fn a_learner_knows_whether_it_was_added_to_replace_a_voter() {
     let replaces = |members| may_replace_a_voter(NodeId(4), &configuration(members), NAMING);
     assert!(replaces("1a 2b 3c 4c?") && replaces("1a 2b 3b 4c?"));
     assert!(replaces("1a 2c? 3c 4c?"), "an older learner does not hide the voter");
+    assert!(replaces("1a 2b 4c? 5c"), "the voter may be the newer one");
     assert!(!replaces("1a 2b 3c 4d?") && !replaces("1a 2b 3c? 4c?") && !replaces("1a 2 3 4d?"));
 }
 
