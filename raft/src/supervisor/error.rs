@@ -286,13 +286,13 @@ impl fmt::Display for RecoveryRefusal {
 
 /// What the operator can do about a refused recovery of the directory at `path`.
 fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
+    const RECOVER_ALL: &str = "remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`";
     match objection {
-        Objection::Majority { .. } | Objection::Led { .. } | Objection::OldCluster { .. } => {
-            if is_shared {
-                "remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`".to_owned()
-            } else {
-                "remove the flag, or stop the others first".to_owned()
-            }
+        // If this directory is stale, they are no majority, and the others have newer writes. So it must not be recovered alone.
+        Objection::Majority { .. } => RECOVER_ALL.to_owned(),
+        Objection::Led { .. } | Objection::OldCluster { .. } if is_shared => RECOVER_ALL.to_owned(),
+        Objection::Led { .. } | Objection::OldCluster { .. } => {
+            "remove the flag, or stop the others first".to_owned()
         }
         Objection::Unidentified { .. } => {
             "correct this member's TLS settings for peers, or stop that node first".to_owned()

@@ -161,7 +161,11 @@ impl fmt::Display for Objection {
         match self {
             Self::Majority { members } => {
                 let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
-                write!(f, "members {} are there and are a majority", ids.join(", "))
+                write!(
+                    f,
+                    "members {} are there and are a majority, as far as this directory knows",
+                    ids.join(", ")
+                )
             }
             Self::OldCluster { members } => {
                 let ids: Vec<String> = members.iter().map(|id| id.0.to_string()).collect();
