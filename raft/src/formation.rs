@@ -444,7 +444,7 @@ impl Asking<'_> {
         }
         let (its, ours) = (origin_text(origin), origin_text(ours));
         let reason = format!(
-            "it starts with {its}, but this node starts with {ours}: restore all from the same file, and start them with the same release"
+            "it starts with {its}, but this node starts with {ours}: restore all from the same file with the same flags (such as --bump-revision), and start them with the same release"
         );
         self.handshakes.warn((by.0, "forming", "origins"), || {
             format!("{by} cannot form a cluster with this node: {reason}")
