@@ -23,8 +23,9 @@ use crate::output::terminal;
 /// The pause before a command authenticates again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection for gRPC clients. It is opened by the first request.
-pub(crate) fn channel(global: &GlobalArgs, endpoint: &str, timeout: Duration) -> Result<Channel, Failure> {
+/// A connection for gRPC clients. It is opened by the first request. `addresses` may be a member's list of URLs.
+pub(crate) fn channel(global: &GlobalArgs, addresses: &str, timeout: Duration) -> Result<Channel, Failure> {
+    let endpoint = raft::address::plain(addresses);
     // The connector adds TLS.
     let authority = crate::config::socket_path(endpoint).map_or(endpoint, |_| "localhost");
     let server = Endpoint::from_shared(format!("http://{authority}"));
@@ -97,4 +98,19 @@ pub(crate) async fn log_in(global: &GlobalArgs) -> Result<Bytes, Failure> {
         }
     }
     Err(ClientError::from(last).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_channel_reaches_a_member_that_has_urls() {
+        let member = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        member.set_nonblocking(true).unwrap();
+        let urls = format!("http://{0},https://{0}", member.local_addr().unwrap());
+        let channel = channel(&GlobalArgs::default(), &urls, Duration::from_millis(500)).unwrap();
+        AuthClient::new(channel).authenticate(AuthenticateRequest::default()).await.unwrap_err();
+        member.accept().expect("the client has connected");
+    }
 }
