@@ -388,6 +388,7 @@ fn impossible_changes_are_refused_in_one_line() {
     let first = list(&cluster)["members"][0].clone();
     let taken = format!("4={},127.0.0.1:2", first["peer"].as_str().unwrap());
     expect_refusal(&cluster, &["member", "add", &taken], "already belongs to member 1");
+    expect_refusal(&cluster, &["member", "update", &taken.replacen("4=", "2=", 1)], "belongs to member 1");
     // A node of another cluster cannot be added.
     let stranger = Cluster::started();
     let theirs = list(&stranger)["members"][2].clone();

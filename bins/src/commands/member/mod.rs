@@ -313,6 +313,14 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
     let (Some(_), Some(known)) = (view.role(id), view.member(id)) else {
         return Err(refused(Reason::NotMember(id)));
     };
+    if known.address != addresses.peer
+        && let Some(owner) = view.answering_at(&addresses.peer).find(|owner| *owner != id)
+    {
+        return Err(Failure::NotDone(format!(
+            "the address {} belongs to member {}, which answers there; correct it, or stop that member first",
+            addresses.peer, owner.0
+        )));
+    }
     if !is_same(Some(known), &addresses) {
         let member = Member {
             incarnation: known.incarnation,

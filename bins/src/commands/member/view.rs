@@ -4,6 +4,7 @@ use kv::client::{Client, ClientError};
 use kv::internal::cluster_health::{ClusterHealth, Prediction, Reports, Tolerance, blank_reports};
 use kv::internal::health::Obstacle;
 use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
+use raft::address::overlap;
 use raft::core::{Lease, Member, NodeId};
 use serde_json::{Value, json};
 
@@ -118,6 +119,12 @@ impl View {
         let answers = self.health().members.contains_key(&id);
         let is_new = self.role(id) == Some(MemberRole::Voter) && self.matched(id).is_none();
         (!answers || !is_new).then_some(answers)
+    }
+
+    /// The members that answer the leader, and have this address for peers.
+    pub(super) fn answering_at(&self, peer: &str) -> impl Iterator<Item = NodeId> {
+        let answering = self.health().answering().into_iter();
+        answering.filter(move |id| overlap(&self.addresses(*id).peer, peer))
     }
 
     /// The addresses at which the leader reaches `id`. The leader's configuration file overrides the cluster's list.
