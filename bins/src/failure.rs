@@ -37,12 +37,20 @@ pub(crate) enum Failure {
 fn advice(error: &ClientError) -> &'static str {
     match error {
         ClientError::Unknown(_) => "; check whether it was done before you repeat it",
-        ClientError::NotDone(
-            ClientReason::Server { reason: ServerReason::Auth(AuthError::UserEmpty), .. }
-            | ClientReason::Refused(Refusal::Auth(AuthError::UserEmpty)),
-        ) => "; give one with --user or RAFTKV_USER",
+        ClientError::NotDone(_) if lacks_user(error) => "; give one with --user or RAFTKV_USER",
         ClientError::NotDone(_) => "",
     }
+}
+
+/// Whether nothing was done because the request had no user.
+pub(crate) const fn lacks_user(error: &ClientError) -> bool {
+    matches!(
+        error,
+        ClientError::NotDone(
+            ClientReason::Server { reason: ServerReason::Auth(AuthError::UserEmpty), .. }
+                | ClientReason::Refused(Refusal::Auth(AuthError::UserEmpty))
+        )
+    )
 }
 
 /// Exit code of a negative answer: no such key, or a compare did not hold.

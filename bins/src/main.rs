@@ -55,6 +55,10 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
         Err(failure) => Err(failure),
     };
     match result {
+        // The login gave no token. A new standby gets the users of its source a moment after its start.
+        Err(Failure::Client(error)) if global.user.is_some() && failure::lacks_user(&error) => Err(
+            Failure::NotDone("authentication was enabled while this command ran; run it again".to_owned()),
+        ),
         Err(Failure::Client(error)) => Err(diagnosis::explain(error, global).await),
         result => result,
     }
