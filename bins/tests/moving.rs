@@ -204,6 +204,14 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     assert!(watched.contains("server stopped"), "{watched}");
     expect_dismissal(&first);
     expect(&first, "get k", 2, "cannot confirm that it is current");
+    expect(&first, &format!("lease ttl {}", lease.trim()), 2, "another store does");
+    expect(&first, "watch k --from-revision 1 --limit 1", 0, "put");
+    expect(&third, "put k 3", 0, "");
+    // The watch goes on at the other site.
+    let both = format!("watch k --from-revision 1 --limit 2 --endpoints {},{}", first.client, third.client);
+    let output = raftkv(&Vec::from_iter(both.split(' ')), "");
+    assert_eq!(stdout(&output), "put\tk\t1\nput\tk\t3\n");
+    expect(&first, "watch k", 2, "another store does");
     drop((third, fourth));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");

@@ -86,8 +86,16 @@ impl View {
     }
 }
 
-/// Called when new changes are visible, with the revision of the users and roles.
-type Alarm = Box<dyn Fn(u64) + Send + Sync>;
+/// What decides whether a watch may go on.
+pub(crate) struct Admission {
+    /// The revision of the users and roles.
+    pub(crate) users_revision: u64,
+    /// See [`FollowState::is_closed`].
+    pub(crate) is_closed: bool,
+}
+
+/// Called when new changes are visible.
+type Alarm = Box<dyn Fn(Admission) + Send + Sync>;
 
 /// The [`View`], the [`Leases`] and the [`SpaceCounts`], each behind its lock.
 pub(crate) struct Shared {
@@ -126,12 +134,14 @@ impl Shared {
     /// Says that new changes are visible.
     pub(super) fn announce(&self) {
         if let Some(alarm) = self.alarm.get() {
-            // Watches wake when this number changes.
-            let rights = {
+            let admission = {
                 let published = &self.lock().published;
-                published.auth.revision() << 1 | u64::from(published.follow.is_closed())
+                Admission {
+                    users_revision: published.auth.revision(),
+                    is_closed: published.follow.is_closed(),
+                }
             };
-            alarm(rights);
+            alarm(admission);
         }
     }
 

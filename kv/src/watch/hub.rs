@@ -5,10 +5,11 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::blocking::{self, Worker};
-use raft::clock::{BoxFuture, SharedClock};
+use raft::clock::{BoxFuture, Clock, Monotonic, SharedClock};
 use tokio::sync::Notify;
 
 use super::event::{SharedEvents, WatchBatch, WatchError};
@@ -59,9 +60,23 @@ struct Alarm {
     changed: Notify,
     /// For others that wait for changes.
     applied: Notify,
-    /// For those that wait for changes of users and roles or for the closing of the cluster, and a number that changes with these.
+    /// For those that wait for changes of users and roles or for the closing of the cluster.
     users_changed: Notify,
     users_revision: AtomicU64,
+    /// Since when this member knows that its cluster is closed.
+    closed_since: Mutex<Option<Monotonic>>,
+}
+
+impl Alarm {
+    /// Returns whether the cluster was closed or opened since the last call.
+    fn note_closed(&self, is_closed: bool, clock: &dyn Clock) -> bool {
+        let mut since = self.closed_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_changed = since.is_some() != is_closed;
+        if has_changed {
+            *since = is_closed.then(|| clock.now());
+        }
+        has_changed
+    }
 }
 
 impl Drop for Inner {
@@ -82,8 +97,11 @@ impl WatchHub {
     ) -> (Self, BoxFuture<'static, ()>) {
         let alarm = Arc::new(Alarm::default());
         let rung = Arc::clone(&alarm);
-        reader.set_alarm(move |users_revision| {
-            if rung.users_revision.swap(users_revision, Ordering::Relaxed) != users_revision {
+        let alarm_clock = Arc::clone(&clock);
+        reader.set_alarm(move |admission| {
+            let revision_before = rung.users_revision.swap(admission.users_revision, Ordering::Relaxed);
+            let has_closed_or_opened = rung.note_closed(admission.is_closed, &*alarm_clock);
+            if revision_before != admission.users_revision || has_closed_or_opened {
                 rung.users_changed.notify_waiters();
             }
             rung.applied.notify_waiters();
@@ -140,6 +158,12 @@ impl WatchHub {
     /// Notifies its waiters after a change of users and roles, and when the cluster is closed or opened.
     pub(crate) fn users_changed(&self) -> &Notify {
         &self.inner.alarm.users_changed
+    }
+
+    /// For how long this member has known that its cluster is closed. Zero while it is open.
+    pub(crate) fn closed_for(&self) -> Duration {
+        let since = *self.inner.alarm.closed_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since.map_or(Duration::ZERO, |since| self.inner.store.clock.now().since(since))
     }
 
     /// Ends all watches with [`WatchError::Stopped`].

@@ -19,6 +19,8 @@ enum Act {
     Answer(Outcome),
     /// Names another node as the leader.
     NotLeader(Option<String>),
+    /// Refuses for the state of its cluster, after this time.
+    RefuseAfter(Duration),
     /// Never answers.
     Ignore,
     /// Closes the connection.
@@ -58,6 +60,10 @@ async fn server(
                     let (outcome, leader) = match script(n, &body) {
                         Act::Answer(outcome) => (outcome, None),
                         Act::NotLeader(leader) => (Err(ServerReason::from(NOT_LEADER).into()), leader),
+                        Act::RefuseAfter(wait) => {
+                            raft::clock::sleep(&TestClock, wait).await;
+                            (Err(ServerReason::refused("not now").into()), None)
+                        }
                         Act::Ignore => continue,
                         Act::Close => return,
                     };
@@ -129,6 +135,19 @@ fn stamps(log: &Log) -> Vec<SessionStamp> {
 
 fn sent_to(log: &Log) -> Vec<String> {
     log.lock().unwrap().iter().map(|(to, _)| to.clone()).collect()
+}
+
+#[test]
+fn a_read_that_a_copy_refuses_after_waiting_is_repeated_while_there_is_time() {
+    run(async {
+        for (wait_ms, attempts) in [(0, 1), (750, 6)] {
+            let (net, log) = (net(), Log::default());
+            server(&net, "a", &log, move |_, _| Act::RefuseAfter(Duration::from_millis(wait_ms))).await;
+            let error = client(&net, &["a"]).get("k").await.unwrap_err();
+            assert_eq!(error.reason().refused_because(), Some("not now"));
+            assert_eq!(sent_to(&log).len(), attempts);
+        }
+    });
 }
 
 #[test]

@@ -16,6 +16,7 @@ use raft::clock::{self, BoxFuture};
 use raft::core::{Reason, RequestError};
 
 use crate::command::{Refusal, Revision};
+use crate::follow::NO_WRITES;
 use crate::server::local::Local;
 use crate::server::service::{Api, Watch, WatchEnd};
 use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
@@ -46,6 +47,7 @@ pub(super) fn start<T>(
     let permit = api.quotas().watch_permit(&request.range, 0)?;
     let local = Arc::clone(&api.service.local);
     check_connected(&local)?;
+    check_events_may_come(api, request)?;
     let watch = api.data().watch(request).map_err(reason)?;
     // Not its later position, which the hub moves past revisions without events.
     let from = request.from.unwrap_or_else(|| watch.watcher().position().saturating_add(1)).max(1);
@@ -73,6 +75,16 @@ fn check_connected(local: &Local) -> Result<(), ServerReason> {
         return Err(Reason::NotLeader { leader: None }.into());
     }
     node.check_stale_reads()
+}
+
+/// Ends a watch that has all events of a closed site. Otherwise its client would never notice that the writes go elsewhere.
+fn check_events_may_come(api: &Api, request: &WatchRequest) -> Result<(), ServerReason> {
+    if !api.service.has_stayed_closed() || raft::mutant!("closed-site-polled") {
+        return Ok(());
+    }
+    let newest = api.service.local.ready()?.reader.revision();
+    let has_all_events = request.from.is_none_or(|from| from > newest);
+    if has_all_events { Err(ServerReason::refused(NO_WRITES)) } else { Ok(()) }
 }
 
 async fn next_events(local: &Local, mut watch: Watch, from: Revision, wait: Duration) -> Watched {

@@ -27,7 +27,8 @@ pub(super) const MAGIC: &[u8] = b"raftkv/follow\x01";
 /// How long a read waits for the source, and a compaction for the way back.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// After this time, a closed cluster ends its watches, so that their clients move on. A standby needs its watch during a switch.
+/// After this time, a closed cluster ends its watches, so that their clients move on, and no longer says that a lease lives. A standby
+/// needs both during a switch.
 const CLOSED_MAX: Duration = Duration::from_secs(10);
 
 /// How long a connection lasts at a site that clients should leave. Each new one is a chance to reach the other site.
@@ -462,6 +463,11 @@ impl Service {
             *closed_at = Some(now);
         }
         closed_at.is_some_and(|at| now.since(at) < DISMISSING_MAX)
+    }
+
+    /// Whether this cluster has been [closed](FollowState::is_closed) for longer than a switch takes.
+    pub(in crate::server) fn has_stayed_closed(&self) -> bool {
+        self.local.node().is_some_and(|node| node.watches.closed_for() >= CLOSED_MAX)
     }
 
     fn agent(&self) -> Option<Arc<dyn Agent>> {

@@ -71,6 +71,10 @@ impl Service {
             LeaseRequest::Show { lease, with_keys } => (lease, with_keys),
             LeaseRequest::KeepAlive { lease } => (lease, false),
         };
+        // The lease may have ended at the other site. A standby would take `NOT_CURRENT` to mean that it does not exist.
+        if self.has_stayed_closed() && !raft::mutant!("closed-site-shows-leases") {
+            return Err(ServerReason::refused(NO_WRITES).into());
+        }
         if may_lack && !leases.contains(lease) {
             return Err(ServerReason::refused(NOT_CURRENT).into());
         }
