@@ -62,7 +62,7 @@ pub(super) struct DiskMonitor {
     published: SharedDiskHealth,
     stall_ticks: u32,
     write: Wait<ReadyNumber>,
-    probe: Wait<()>,
+    small_job: Wait<u64>,
     apply: Wait<Index>,
     /// The core takes the disk for ample until then.
     awaits_first_measurement: bool,
@@ -74,7 +74,7 @@ impl DiskMonitor {
             published,
             stall_ticks,
             write: Wait::NONE,
-            probe: Wait::NONE,
+            small_job: Wait::NONE,
             apply: Wait::NONE,
             awaits_first_measurement: true,
         }
@@ -96,11 +96,11 @@ impl DiskMonitor {
         &mut self,
         raft: &Raft,
         oldest_write: Option<ReadyNumber>,
-        is_probing: bool,
+        small_job: Option<u64>,
         awaits_first_measurement: bool,
     ) {
         self.awaits_first_measurement = awaits_first_measurement;
-        let waited_ticks = self.write.tick(oldest_write).max(self.probe.tick(is_probing.then_some(())));
+        let waited_ticks = self.write.tick(oldest_write).max(self.small_job.tick(small_job));
         *self.published.0.lock().unwrap_or_else(PoisonError::into_inner) = DiskHealth {
             space: raft.space(),
             is_unmeasured: self.is_unmeasured(raft),

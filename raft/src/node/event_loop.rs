@@ -264,7 +264,7 @@ impl<S: StateMachine> EventLoop<S> {
         self.disk.tick(
             &self.raft,
             oldest_write,
-            self.storage.is_probing(),
+            self.storage.running_job(),
             self.storage.awaits_first_measurement(),
         );
         if let Some(priorities) = self.priorities.take_changed() {

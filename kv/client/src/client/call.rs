@@ -30,9 +30,6 @@ const OVERDUE_TIMEOUTS_MAX: u32 = 30;
 /// The longest time between two probes of an overdue watch, in multiples of `attempt_timeout`.
 const PROBE_INTERVAL_TIMEOUTS_MAX: u32 = 8;
 
-/// How long a member of a copy may get to confirm a read with its source, in multiples of `attempt_timeout`.
-const CONFIRM_TIMEOUTS_MAX: u32 = 4;
-
 /// Where a request may be sent, and whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -190,8 +187,6 @@ struct RequestState {
     pause: Duration,
     /// How long the next attempt waits for its answer.
     patience: Duration,
-    /// When the last attempt began.
-    attempt_begun: Monotonic,
 }
 
 /// What to do after an attempt.
@@ -255,7 +250,6 @@ impl Inner {
             silent: Vec::new(),
             pause: self.options.backoff_min,
             patience: self.options.attempt_timeout,
-            attempt_begun: begun,
         };
         loop {
             let now = self.clock.now();
@@ -265,7 +259,6 @@ impl Inner {
             if now >= request.deadline {
                 return Err(request.time_out(now));
             }
-            request.attempt_begun = now;
             // A request that cannot be repeated waits for its answer until the deadline.
             let timeout = match kind {
                 Kind::Write => request.deadline,
@@ -346,12 +339,6 @@ impl Inner {
                 let pause = self.after_not_done(request, address, &reason, leader);
                 let is_temporary = reason.is_temporary();
                 let reason = ClientReason::Server { endpoint: endpoint(), reason };
-                let is_repeated =
-                    reason.refused_because().is_some() && self.repeats_refused(request, address);
-                if is_repeated {
-                    request.last = Some(reason);
-                    return Next::Again { pause: false };
-                }
                 if !is_temporary {
                     return Next::Return(Err(request.fail(reason)));
                 }
@@ -388,26 +375,6 @@ impl Inner {
         match (&request.last, request.kind, request.maybe_done) {
             (Some(reason), Kind::Write, true) => Next::Return(Err(request.fail(reason.clone()))),
             _ => Next::Again { pause },
-        }
-    }
-
-    /// Whether to repeat a request that a member has refused for the state of its cluster.
-    fn repeats_refused(&self, request: &mut RequestState, address: &Arc<str>) -> bool {
-        match request.kind {
-            // A closed site ends its watches. Another endpoint may belong to the site that has taken over.
-            Kind::Watch => {
-                let have_all_failed = self.after_failure(request, address);
-                !have_all_failed
-            }
-            // A copy of another store waits for its source, but refuses before the attempt has timed out. The request may have more time.
-            Kind::LeaderRead | Kind::SpreadRead => {
-                let now = self.clock.now();
-                let waited = now.since(request.attempt_begun);
-                let patience_max = self.options.attempt_timeout.saturating_mul(CONFIRM_TIMEOUTS_MAX);
-                request.patience = request.patience.saturating_mul(2).min(patience_max);
-                waited >= self.options.attempt_timeout / 2 && request.deadline.since(now) > waited
-            }
-            Kind::AnyRead | Kind::IdempotentWrite | Kind::Write => false,
         }
     }
 

@@ -56,9 +56,9 @@ impl<S: StateMachine> Storage<S> {
         self.space.awaits_first_measurement()
     }
 
-    /// Whether a probe of the idle disk is under way.
-    pub(crate) fn is_probing(&self) -> bool {
-        self.space.is_probing()
+    /// A number for the measurement, probe or other small job that is under way in the data directory.
+    pub(crate) fn running_job(&self) -> Option<u64> {
+        self.space.running_job()
     }
 
     pub(crate) fn measured_through(&self) -> Index {

@@ -23,7 +23,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
 
@@ -248,8 +248,8 @@ pub(crate) struct SpaceWatch {
     low_ticks: u32,
     /// How many measurements have begun since the last write or probe.
     idle_checks: u32,
-    /// Whether the worker is in a probe or another small write. If that lasts, the disk hangs.
-    is_probing: Arc<AtomicBool>,
+    /// Counts the begins and the ends of the worker's jobs. So it is odd while one runs.
+    job_steps: Arc<AtomicU64>,
     shared: SpareSpace,
 }
 
@@ -276,7 +276,7 @@ impl SpaceWatch {
             cleanup_bytes: 0,
             low_ticks: 0,
             idle_checks: 0,
-            is_probing: Arc::default(),
+            job_steps: Arc::default(),
             shared: SpareSpace::unmeasured(),
         }
     }
@@ -401,44 +401,39 @@ impl SpaceWatch {
         self.idle_checks = if self.written_bytes == 0 { (self.idle_checks + 1) % IDLE_CHECKS_MAX } else { 0 };
         let must_probe = self.idle_checks == IDLE_CHECKS_MAX - 1 && !crate::mutant!("idle-disk-unprobed");
         self.written_bytes = 0;
-        let disk = Arc::clone(&self.disk);
-        let dir = self.dir.clone();
         let options = self.options;
-        let is_probing = Arc::clone(&self.is_probing);
-        let completions = self.completions.clone();
-        self.worker.submit(Box::new(move || {
+        self.in_data_dir(move |disk, dir| {
             check_files();
             if must_probe {
-                is_probing.store(true, Ordering::Relaxed);
-                disk.probe(&dir);
-                is_probing.store(false, Ordering::Relaxed);
+                disk.probe(dir);
             }
-            let free_bytes = look(disk.as_ref(), &dir, &options).inspect_err(
+            let free_bytes = look(disk, dir, &options).inspect_err(
                 |error| tracing::warn!(dir = %dir.display(), %error, "cannot measure the free space"),
             );
-            // The receiver is gone only when the node has stopped.
-            let _ = completions.send(Completion::SpaceMeasured { free_bytes: free_bytes.ok() });
-        }));
+            Some(Completion::SpaceMeasured { free_bytes: free_bytes.ok() })
+        });
         true
     }
 
-    pub(super) fn is_probing(&self) -> bool {
-        self.is_probing.load(Ordering::Relaxed)
+    /// A number for the job that the worker is in. All its jobs are small, so the disk hangs if the number stays the same for long.
+    pub(super) fn running_job(&self) -> Option<u64> {
+        let steps = self.job_steps.load(Ordering::Relaxed);
+        (steps % 2 == 1).then_some(steps)
     }
 
-    /// Runs a small write in the data directory, between the measurements. It counts as a probe, because none runs while it hangs.
+    /// Runs a small job on the data directory.
     pub(crate) fn in_data_dir(
         &self,
         job: impl FnOnce(&dyn Disk, &Path) -> Option<Completion> + Send + 'static,
     ) {
         let disk = Arc::clone(&self.disk);
         let dir = self.dir.clone();
-        let is_probing = Arc::clone(&self.is_probing);
+        let job_steps = Arc::clone(&self.job_steps);
         let completions = self.completions.clone();
         self.worker.submit(Box::new(move || {
-            is_probing.store(true, Ordering::Relaxed);
+            job_steps.fetch_add(1, Ordering::Relaxed);
             let completion = job(disk.as_ref(), &dir);
-            is_probing.store(false, Ordering::Relaxed);
+            job_steps.fetch_add(1, Ordering::Relaxed);
             if let Some(completion) = completion {
                 // The receiver is gone only when the node has stopped.
                 let _ = completions.send(completion);

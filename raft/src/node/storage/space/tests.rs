@@ -200,7 +200,7 @@ fn a_measurement_that_fails_leaves_the_last_one() {
 }
 
 #[test]
-fn a_write_that_hangs_in_the_data_directory_counts_as_a_probe() {
+fn a_write_that_hangs_in_the_data_directory_is_visible() {
     let watch = SpaceWatch::having(None, 0);
     let (began, has_begun) = std::sync::mpsc::channel();
     let (release, is_released) = std::sync::mpsc::channel::<()>();
@@ -210,7 +210,7 @@ fn a_write_that_hangs_in_the_data_directory_counts_as_a_probe() {
         None
     });
     has_begun.recv().unwrap();
-    assert!(watch.is_probing());
+    assert!(watch.running_job().is_some());
     drop(release);
 }
 
