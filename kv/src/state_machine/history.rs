@@ -8,7 +8,7 @@ use kv_client::watch::WatchEvent;
 use super::STORAGE;
 use super::range::pair;
 use super::reader::KvReader;
-use super::view::{Admission, Pinned};
+use super::view::{Pinned, WatchConditions};
 use crate::command::{KeyValue, Refusal, Revision};
 use crate::store::StoreError;
 use crate::store::row::{Position, RowRef, Stamp};
@@ -39,7 +39,7 @@ impl KvReader {
 
     /// Calls `alarm` whenever new changes can be read. It must return soon, because it delays the next entries.
     /// Only the first call has an effect.
-    pub(crate) fn set_alarm(&self, alarm: impl Fn(Admission) + Send + Sync + 'static) {
+    pub(crate) fn set_alarm(&self, alarm: impl Fn(WatchConditions) + Send + Sync + 'static) {
         self.shared.set_alarm(Box::new(alarm));
     }
 }

@@ -87,7 +87,7 @@ impl View {
 }
 
 /// What decides whether a watch may go on.
-pub(crate) struct Admission {
+pub(crate) struct WatchConditions {
     /// The revision of the users and roles.
     pub(crate) users_revision: u64,
     /// See [`FollowState::is_closed`].
@@ -95,7 +95,7 @@ pub(crate) struct Admission {
 }
 
 /// Called when new changes are visible.
-type Alarm = Box<dyn Fn(Admission) + Send + Sync>;
+type Alarm = Box<dyn Fn(WatchConditions) + Send + Sync>;
 
 /// The [`View`], the [`Leases`] and the [`SpaceCounts`], each behind its lock.
 pub(crate) struct Shared {
@@ -134,14 +134,14 @@ impl Shared {
     /// Says that new changes are visible.
     pub(super) fn announce(&self) {
         if let Some(alarm) = self.alarm.get() {
-            let admission = {
+            let conditions = {
                 let published = &self.lock().published;
-                Admission {
+                WatchConditions {
                     users_revision: published.auth.revision(),
                     is_closed: published.follow.is_closed(),
                 }
             };
-            alarm(admission);
+            alarm(conditions);
         }
     }
 

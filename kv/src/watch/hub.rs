@@ -96,12 +96,14 @@ impl WatchHub {
         fail: impl Fn(&StoreError) + Send + Sync + 'static,
     ) -> (Self, BoxFuture<'static, ()>) {
         let alarm = Arc::new(Alarm::default());
+        // A closed cluster may never apply another entry.
+        alarm.note_closed(reader.follow().0.is_closed(), &*clock);
         let rung = Arc::clone(&alarm);
         let alarm_clock = Arc::clone(&clock);
-        reader.set_alarm(move |admission| {
-            let revision_before = rung.users_revision.swap(admission.users_revision, Ordering::Relaxed);
-            let has_closed_or_opened = rung.note_closed(admission.is_closed, &*alarm_clock);
-            if revision_before != admission.users_revision || has_closed_or_opened {
+        reader.set_alarm(move |conditions| {
+            let revision_before = rung.users_revision.swap(conditions.users_revision, Ordering::Relaxed);
+            let has_closed_or_opened = rung.note_closed(conditions.is_closed, &*alarm_clock);
+            if revision_before != conditions.users_revision || has_closed_or_opened {
                 rung.users_changed.notify_waiters();
             }
             rung.applied.notify_waiters();

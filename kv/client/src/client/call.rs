@@ -184,6 +184,8 @@ struct RequestState {
     follows: u32,
     /// Nodes that did not answer since the last pause. Others may still name them as leader.
     silent: Vec<Arc<str>>,
+    /// The first member of a closed site that has refused this watch, since any member has given a temporary reason.
+    first_closed: Option<Arc<str>>,
     pause: Duration,
     /// How long the next attempt waits for its answer.
     patience: Duration,
@@ -222,7 +224,7 @@ impl Inner {
     /// Sends `body` until it succeeds, fails definitely or times out.
     pub(super) async fn call(&self, body: RequestBody, kind: Kind) -> Result<Called, ClientError> {
         let deadline = self.clock.now() + self.options.request_timeout + self.wait(kind);
-        self.call_until(Arc::new(body), kind, deadline).await
+        self.call_until(Arc::new(body), kind, deadline, self.options.attempt_timeout).await
     }
 
     /// How long a node may take before it answers at all.
@@ -230,12 +232,13 @@ impl Inner {
         if kind == Kind::Watch { self.options.watch_wait } else { Duration::ZERO }
     }
 
-    /// Like [`call`](Self::call), with another deadline.
+    /// Like [`call`](Self::call), with another deadline. The first attempt waits for its answer for `patience`.
     pub(super) async fn call_until(
         &self,
         body: Arc<RequestBody>,
         kind: Kind,
         deadline: Monotonic,
+        patience: Duration,
     ) -> Result<Called, ClientError> {
         let begun = self.clock.now();
         let mut request = RequestState {
@@ -248,8 +251,9 @@ impl Inner {
             refused: None,
             follows: 0,
             silent: Vec::new(),
+            first_closed: None,
             pause: self.options.backoff_min,
-            patience: self.options.attempt_timeout,
+            patience,
         };
         loop {
             let now = self.clock.now();
@@ -339,9 +343,13 @@ impl Inner {
                 let pause = self.after_not_done(request, address, &reason, leader);
                 let is_temporary = reason.is_temporary();
                 let reason = ClientReason::Server { endpoint: endpoint(), reason };
+                if request.kind == Kind::Watch && reason.refused_because().is_some() {
+                    return self.after_closed_site(request, address, reason);
+                }
                 if !is_temporary {
                     return Next::Return(Err(request.fail(reason)));
                 }
+                request.first_closed = None;
                 request.last = Some(reason);
                 pause
             }
@@ -376,6 +384,22 @@ impl Inner {
             (Some(reason), Kind::Write, true) => Next::Return(Err(request.fail(reason.clone()))),
             _ => Next::Again { pause },
         }
+    }
+
+    /// A closed site has refused a watch. Other endpoints may belong to the site that has taken over, so the refusal is final only when
+    /// they all have had their turn.
+    fn after_closed_site(
+        &self,
+        request: &mut RequestState,
+        address: &Arc<str>,
+        reason: ClientReason,
+    ) -> Next {
+        if request.first_closed.as_ref() == Some(address) {
+            return Next::Return(Err(request.fail(reason)));
+        }
+        request.first_closed.get_or_insert_with(|| Arc::clone(address));
+        request.last = Some(reason);
+        Next::Again { pause: self.after_failure(request, address) }
     }
 
     /// Counts a refused connection. Returns whether every endpoint has refused a few times, for long enough that none

@@ -1,17 +1,24 @@
 //! Reads. A range that does not fit into one answer is read page by page, at the same revision.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
+use raft::clock::Monotonic;
 
 use crate::command::{KeyRange, KeyValue, Range, RangeResult, Refusal};
 use crate::wire::{ReadMode, Reply, RequestBody};
 
 use super::call::Kind;
 use super::outcome::wrong_answer;
-use super::{Client, ClientError, ClientReason};
+use super::{Client, ClientError, ClientOptions, ClientReason};
 
 /// How often a read starts again because the revision of its first page cannot be read for the next one: the history was
 /// compacted meanwhile, or another node answers, which is behind.
 const RESTARTS_MAX: u32 = 4;
+
+/// The most time that a copy of another store gets for one attempt, in multiples of `attempt_timeout`.
+const COPY_TIMEOUTS_MAX: u32 = 4;
 
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,18 +74,59 @@ impl Client {
         Ok(result)
     }
 
+    /// A copy of another store waits for its source to confirm a read, but refuses before the attempt times out. It is then asked
+    /// again, and gets more time.
     async fn page(
         &self,
         range: &Range,
         after: Option<Bytes>,
         consistency: Consistency,
     ) -> Result<RangeResult, ClientError> {
+        let ClientOptions { request_timeout, attempt_timeout, .. } = self.inner.options;
+        let deadline = self.inner.clock.now() + request_timeout;
+        let mut patience = attempt_timeout;
+        loop {
+            let asked_at = self.inner.clock.now();
+            let result = self.page_until(range, after.clone(), consistency, deadline, patience).await;
+            if !result.as_ref().is_err_and(|error| error.reason().refused_because().is_some()) {
+                return result;
+            }
+            let now = self.inner.clock.now();
+            let waited = now.since(asked_at);
+            let has_waited_for_source = waited >= attempt_timeout / 2;
+            let has_time_for_more = deadline.since(now) > waited;
+            if !has_waited_for_source || !has_time_for_more {
+                return result;
+            }
+            patience = patience.saturating_mul(2).min(attempt_timeout.saturating_mul(COPY_TIMEOUTS_MAX));
+        }
+    }
+
+    /// Reads a range that has no more than one page. The first refusal of a copy is final.
+    pub(super) async fn peek(
+        &self,
+        range: &Range,
+        consistency: Consistency,
+    ) -> Result<RangeResult, ClientError> {
+        let deadline = self.inner.clock.now() + self.inner.options.request_timeout;
+        self.page_until(range, None, consistency, deadline, self.inner.options.attempt_timeout).await
+    }
+
+    async fn page_until(
+        &self,
+        range: &Range,
+        after: Option<Bytes>,
+        consistency: Consistency,
+        deadline: Monotonic,
+        patience: Duration,
+    ) -> Result<RangeResult, ClientError> {
         let (mode, kind) = match consistency {
             Consistency::Linearizable if self.inner.options.spread_reads => (ReadMode::Any, Kind::SpreadRead),
             Consistency::Linearizable => (ReadMode::Leader, Kind::LeaderRead),
             Consistency::Serializable => (ReadMode::Serializable, Kind::AnyRead),
         };
-        let called = self.inner.call(RequestBody::Range { range: range.clone(), after, mode }, kind).await?;
+        let body = Arc::new(RequestBody::Range { range: range.clone(), after, mode });
+        let called = self.inner.call_until(body, kind, deadline, patience).await?;
         match called.reply {
             Reply::Range(result) => Ok(result),
             Reply::RangeRefused(refusal) => Err(ClientReason::Refused(refusal).into()),

@@ -80,7 +80,10 @@ impl Writer for Session {
         let mut body = open.body(Caller::Anonymous, operation);
         let mut maybe_done = false;
         loop {
-            let called = match inner.call_until(Arc::clone(&body), kind, deadline).await {
+            let called = match inner
+                .call_until(Arc::clone(&body), kind, deadline, inner.options.attempt_timeout)
+                .await
+            {
                 Err(ClientError::Unknown(_)) if raft::mutant!("client-retry") => {
                     body = self.window.begin().await.again(&body);
                     continue;

@@ -151,6 +151,23 @@ fn a_read_that_a_copy_refuses_after_waiting_is_repeated_while_there_is_time() {
 }
 
 #[test]
+fn a_watch_ends_at_a_closed_site_unless_another_endpoint_may_serve_it() {
+    run(async {
+        let (net, log) = (net(), Log::default());
+        server(&net, "closed", &log, |_, _| Act::RefuseAfter(Duration::ZERO)).await;
+        server(&net, "electing", &log, |_, _| not_leader(None)).await;
+        for (other, is_ended) in [("down", true), ("electing", false)] {
+            let key = crate::command::KeyRange::Key("k".into());
+            let request =
+                crate::watch::WatchRequest { from: Some(1), ..crate::watch::WatchRequest::new(key) };
+            let mut watch = client(&net, &["closed", other]).watch(request).await.unwrap();
+            let error = watch.next().await.unwrap_err();
+            assert_eq!(error.reason().refused_because().is_some(), is_ended, "{other}: {error}");
+        }
+    });
+}
+
+#[test]
 fn a_command_without_an_answer_is_repeated_less_and_less() {
     run(async {
         let (net, log) = (net(), Log::default());

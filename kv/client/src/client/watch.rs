@@ -42,10 +42,10 @@ impl Client {
         // Any read returns the revision, and this one costs little.
         let range = KeyRange::Key(Bytes::from_static(b"\0"));
         let range = Range { keys_only: true, count_only: true, ..Range::of(range) };
-        let found = match self.range(range.clone(), Consistency::Linearizable).await {
+        let found = match self.peek(&range, Consistency::Linearizable).await {
             // A copy of another store serves watches although it cannot confirm that it is current.
             Err(error) if error.reason().refused_because().is_some() => {
-                self.range(range, Consistency::Serializable).await?
+                self.peek(&range, Consistency::Serializable).await?
             }
             found => found?,
         };
@@ -57,8 +57,8 @@ impl Watch {
     /// Waits for the next events: all events of one or several revisions.
     ///
     /// # Errors
-    /// The revision has been compacted ([`ClientReason::Refused`]), or no member has answered in time. The next call
-    /// tries again.
+    /// The revision has been compacted ([`ClientReason::Refused`]), a standby has taken over from this cluster, or no member has
+    /// answered in time. The next call tries again.
     pub async fn next(&mut self) -> Result<Vec<WatchEvent>, ClientError> {
         loop {
             let events = self.poll(self.client.inner.options.watch_wait).await?;

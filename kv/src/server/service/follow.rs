@@ -272,7 +272,8 @@ impl<'a> Follow<'a> {
             .is_ok_and(|node| node.reader.follow().0.takes_writes() && !self.service.awaits_source(node))
     }
 
-    /// Completes when this cluster has been [closed](FollowState::is_closed) for longer than a switch takes.
+    /// Completes when this cluster has been [closed](FollowState::is_closed) for longer than a switch takes. It counts from the call, so
+    /// that a watch has time to read the history, and a client that reconnects at once is slowed.
     pub(super) async fn stays_closed(self) {
         let Ok(node) = self.node() else { return std::future::pending().await };
         loop {

@@ -71,7 +71,8 @@ impl Service {
             LeaseRequest::Show { lease, with_keys } => (lease, with_keys),
             LeaseRequest::KeepAlive { lease } => (lease, false),
         };
-        // The lease may have ended at the other site. A standby would take `NOT_CURRENT` to mean that it does not exist.
+        // The lease may have ended at the other site. The refusal is not `NOT_CURRENT`, which tells a standby that the lease does not
+        // exist. The list is still served: etcd does not confirm it either, and fronts look for the mark in it.
         if self.has_stayed_closed() && !raft::mutant!("closed-site-shows-leases") {
             return Err(ServerReason::refused(NO_WRITES).into());
         }
