@@ -42,7 +42,9 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
     }
     global.remove_schemes().map_err(Failure::NotDone)?;
     login::ask_for_password(global, &command)?;
-    let result = match login::log_in(global).await {
+    let login = login::log_in(global).await;
+    let has_logged_in = global.user.is_some() && login.is_ok();
+    let result = match login {
         Ok(token) => {
             global.token = token;
             dispatch(command, global).await
@@ -55,10 +57,10 @@ async fn run(command: Command, global: &mut GlobalArgs) -> Result<ExitCode, Fail
         Err(failure) => Err(failure),
     };
     match result {
-        // The login gave no token. A new standby gets the users of its source a moment after its start.
-        Err(Failure::Client(error)) if global.user.is_some() && failure::lacks_user(&error) => Err(
-            Failure::NotDone("authentication was enabled while this command ran; run it again".to_owned()),
-        ),
+        // The login has found authentication disabled. A new standby gets the users of its source a moment after its start.
+        Err(Failure::Client(error)) if has_logged_in && failure::lacks_user(&error) => Err(Failure::NotDone(
+            "authentication was enabled while this command ran; run it again".to_owned(),
+        )),
         Err(Failure::Client(error)) => Err(diagnosis::explain(error, global).await),
         result => result,
     }

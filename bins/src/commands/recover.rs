@@ -206,7 +206,10 @@ async fn expect_majority_lost(plan: &Plan) -> Result<(), Failure> {
     let preflight = kv::internal::preflight(plan).also_at(&opponents(&RealDisk, chosen_dir(plan))).at_once();
     let Some((objection, _)) = preflight.run(&RealClock, &inquirer).await else { return Ok(()) };
     let advice = match objection {
-        Objection::Majority { .. } | Objection::Led { .. } => {
+        Objection::Led { .. } => {
+            "start the stopped ones as usual. If they cannot run, stop all members, and give all of their directories"
+        }
+        Objection::Majority { .. } => {
             "start the stopped ones as usual. If they cannot run, or elect no leader, stop all members, and give all of their directories"
         }
         Objection::SurvivorAhead { .. } => "stop it, and give its directory too",

@@ -288,7 +288,8 @@ impl fmt::Display for RecoveryRefusal {
 fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
     const RECOVER_ALL: &str = "remove the flag. If they elect no leader, stop them, and give all of their directories to `raftkv recover`";
     match objection {
-        // If this directory is stale, they are no majority, and the others have newer writes. So it must not be recovered alone.
+        // If this directory is stale, the members that answer may be no majority, and have newer writes. So never advise
+        // recovering it alone.
         Objection::Majority { .. } => RECOVER_ALL.to_owned(),
         Objection::Led { .. } | Objection::OldCluster { .. } if is_shared => RECOVER_ALL.to_owned(),
         Objection::Led { .. } | Objection::OldCluster { .. } => {

@@ -317,7 +317,7 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
         && let Some(owner) = view.answering_at(&addresses.peer).find(|owner| *owner != id)
     {
         return Err(Failure::NotDone(format!(
-            "the address {} belongs to member {}, which answers there; correct it, or stop that member first",
+            "the address {} belongs to member {}, which runs; correct it, or stop that member first",
             addresses.peer, owner.0
         )));
     }
