@@ -180,7 +180,8 @@ fn advice_for_space(full: &[String], more: usize, down: &[String]) -> String {
 
 impl Facts<'_> {
     fn explain(&self) -> String {
-        let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.commit)) else {
+        // The longest log has the newest voters. The commit index starts low after a restart.
+        let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.last)) else {
             return "no leader".to_owned();
         };
         if newest.term == 0 && self.reports.iter().any(|report| report.id == NO_ID.0) {
@@ -388,6 +389,14 @@ mod tests {
             displaced: BTreeSet::new(),
         }
         .explain()
+    }
+
+    #[test]
+    fn the_voters_of_the_longest_log_count() {
+        let current = NodeReport { last: 9, ..reports(5, &[1], 4).remove(0) };
+        let stale = NodeReport { last: 5, ..reports(3, &[2], 4).remove(0) };
+        let text = diagnosis_with(&[current, stale], &[]);
+        assert!(text.starts_with("no leader: 2 of 5 voters reachable, 3 needed"), "{text}");
     }
 
     #[test]
