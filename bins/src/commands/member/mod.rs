@@ -67,10 +67,10 @@ fn refused(reason: Reason) -> Failure {
     Failure::NotDone(reason.to_string())
 }
 
-/// Whether the cluster lists the member at these addresses.
-fn is_same(member: Option<&Member>, addresses: &Addresses) -> bool {
-    member
-        .is_some_and(|member| member.address == addresses.peer && client_address(member) == addresses.client)
+/// Whether these addresses lead to the member. The cluster may list them as URLs, and has no client address before the member has run.
+fn is_at(member: &Member, addresses: &Addresses) -> bool {
+    let client = client_address(member);
+    overlap(&member.address, &addresses.peer) && (client.is_empty() || overlap(&client, &addresses.client))
 }
 
 /// Adds a learner unless it is a member already. Returns the view afterwards.
@@ -98,7 +98,7 @@ fn check_new(view: &View, new: &MemberFlag) -> Result<(), Failure> {
     if view.is_removed(id) {
         return Err(refused(Reason::IdUsed(id)));
     }
-    if view.role(id).is_some() && !is_same(view.member(id), &new.addresses) {
+    if view.role(id).is_some() && !view.member(id).is_some_and(|known| is_at(known, &new.addresses)) {
         return Err(Failure::NotDone(format!(
             "member {} is in the cluster already; choose another id, or change that member with `raftkv member update` or `raftkv member promote`",
             id.0
@@ -321,12 +321,15 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
             addresses.peer, owner.0
         )));
     }
-    if !is_same(Some(known), &addresses) {
-        let member = Member {
-            incarnation: known.incarnation,
-            address: addresses.peer.clone(),
-            context: Contact { client: addresses.client.clone(), ..Contact::of(known) }.to_context(),
-        };
+    // A member that etcdctl has added records its client address when it first runs.
+    let has_run = known.incarnation != 0;
+    let contact = Contact { client: addresses.client.clone(), ..Contact::of(known) };
+    let member = Member {
+        incarnation: known.incarnation,
+        address: addresses.peer.clone(),
+        context: if has_run { contact.to_context() } else { known.context.clone() },
+    };
+    if member != *known {
         let changes = vec![Change::Update { id, member }];
         client.change_members(changes, Some(view.membership.index)).await?;
     }

@@ -43,6 +43,27 @@ fn view() -> View {
 }
 
 #[test]
+fn a_member_with_urls_is_recognised_by_its_plain_addresses() {
+    let mut view = view();
+    let learner =
+        Member { address: "http://h:41".to_owned(), context: "http://h:40 d".into(), ..member_at(4) };
+    view.membership.configuration.nodes.insert(NodeId(4), learner);
+    assert!(check_new(&view, &flag(4)).is_ok());
+    assert!(check_new(&view, &"4=h:51,h:50".parse().unwrap()).is_err());
+}
+
+#[test]
+fn an_address_is_taken_only_by_a_member_that_answers_and_has_not_moved() {
+    let mut view = view();
+    let owners = |view: &View, peer| Vec::from_iter(view.answering_at(peer).map(|id| id.0));
+    assert_eq!(owners(&view, "h:11"), [1]);
+    assert!(owners(&view, "h:31").is_empty(), "member 3 is silent");
+    view.membership.configuration.nodes.insert(NodeId(1), member_at(7));
+    view.membership.overrides.insert(NodeId(1), flag(1).addresses);
+    assert!(owners(&view, "h:11").is_empty(), "only the leader's file still has member 1 there");
+}
+
+#[test]
 fn the_list_shows_roles_and_progress() {
     let mut view = view();
     assert_eq!(
