@@ -94,7 +94,7 @@ impl Client {
             let now = self.inner.clock.now();
             let waited = now.since(asked_at);
             let has_waited_for_source = waited >= attempt_timeout / 2;
-            let has_time_for_more = deadline.since(now) > waited;
+            let has_time_for_more = deadline.since(now) >= attempt_timeout;
             if !has_waited_for_source || !has_time_for_more {
                 return result;
             }

@@ -33,7 +33,9 @@ pub enum Problem {
         cause: String,
     },
     /// Another store answers at an address of the source.
-    #[error("{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source")]
+    #[error(
+        "{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source. Only an empty cluster can begin to follow another store"
+    )]
     OtherCluster {
         /// That address.
         endpoint: String,
