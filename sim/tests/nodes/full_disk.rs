@@ -199,7 +199,11 @@ fn a_checkpoint_pauses_while_its_rest_does_not_fit() {
     let cleanup = Needing(SpaceNeeds { running_bytes: 3_000 * KIB, ..SpaceNeeds::default() });
     with_node_and_cleanup(&disk, options(), Some(Arc::new(cleanup)), async |node| {
         for number in 0..8 {
-            propose(node, number, Growth::Grows).await.unwrap();
+            match propose(node, number, Growth::Grows).await {
+                // The node has already noticed that its checkpoint waits.
+                Err(RequestError::NotDone(Reason::NoSpace { .. })) => break,
+                answer => _ = answer.unwrap(),
+            }
         }
         assert_eq!(node.status().await.unwrap().checkpoint, LogId::ZERO);
         disk.set_free(None);
