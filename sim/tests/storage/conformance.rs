@@ -10,6 +10,7 @@
 //! - Linux can open a directory for reading like a file, and then refuses the read. The simulated disk refuses to open
 //!   it.
 //! - `sync_dir` of a file syncs the file on Linux. The simulated disk refuses it.
+//! - The real disk refuses changes in a directory that has taken the place of a locked one. So a directory is unlocked when it is renamed.
 //! - The simulated disk refuses `..` in a path, and names that are not UTF-8.
 //! - Permissions, read-only file systems, limits of open files or of name lengths, and links do not exist on the
 //!   simulated disk.
@@ -95,7 +96,7 @@ struct TestedDisk<'d> {
     disk: &'d dyn Disk,
     root: PathBuf,
     files: [Option<(Box<dyn File>, OpenMode)>; SLOTS],
-    locks: [Option<DirLock>; SLOTS],
+    locks: [Option<(PathBuf, DirLock)>; SLOTS],
 }
 
 impl<'d> TestedDisk<'d> {
@@ -136,7 +137,14 @@ impl<'d> TestedDisk<'d> {
                 self.files[slot] = None;
                 "closed".into()
             }
-            Step::Rename(from, to) => outcome(self.disk.rename(&self.path(from), &self.path(to))),
+            Step::Rename(from, to) => {
+                let from = self.path(from);
+                let renamed = self.disk.rename(&from, &self.path(to));
+                for lock in &mut self.locks {
+                    lock.take_if(|(locked, _)| renamed.is_ok() && locked.starts_with(&from));
+                }
+                outcome(renamed)
+            }
             Step::Remove(path) => outcome(self.disk.remove_file(&self.path(path))),
             Step::SyncDir(path) => {
                 let path = self.path(path);
@@ -149,8 +157,9 @@ impl<'d> TestedDisk<'d> {
             Step::Exists(path) => outcome(self.disk.exists(&self.path(path))),
             Step::Lock(path, slot) => {
                 self.locks[slot] = None;
-                let lock = self.disk.lock_dir(&self.path(path));
-                outcome(lock.map(|lock| self.locks[slot] = Some(lock)))
+                let path = self.path(path);
+                let lock = self.disk.lock_dir(&path);
+                outcome(lock.map(|lock| self.locks[slot] = Some((path, lock))))
             }
             Step::Unlock(slot) => {
                 self.locks[slot] = None;
