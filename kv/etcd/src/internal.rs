@@ -1,6 +1,7 @@
 //! What only the other crates of raftkv need. It is not offered to other programs, and can change in any release.
 
 pub use crate::database::migrate::{EtcdMember, Findings, migrate_with_findings};
+pub use crate::follow::copy::response_bytes_max;
 pub use crate::follow::inspection::{Inspection, SourceStatus};
 pub use crate::follow::problem::Problem;
 use crate::follow::{Front, Source};

@@ -302,6 +302,12 @@ impl Follower {
     }
 }
 
+/// The limit on one response of a watch. The simulator makes it smaller in some runs.
+#[must_use]
+pub fn response_bytes_max() -> usize {
+    raft::drawn!(RESPONSE_BYTES_MAX, 2_000)
+}
+
 /// The watch does not ask for fragments. They cost etcd time that is quadratic in the number of events, and it goes on with that
 /// work after the watch is cancelled.
 pub(super) async fn open_watch(
@@ -319,7 +325,7 @@ pub(super) async fn open_watch(
     };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let (call, requests) = OpenCall::with(stream::iter([request]));
-    let mut client = WatchClient::new(session.endpoint.clone())
-        .max_decoding_message_size(raft::drawn!(RESPONSE_BYTES_MAX, 2_000));
+    let mut client =
+        WatchClient::new(session.endpoint.clone()).max_decoding_message_size(response_bytes_max());
     Ok((call, session.call(client.watch(requests)).await?))
 }

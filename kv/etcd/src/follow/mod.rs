@@ -19,7 +19,7 @@
 //! No job remembers anything that matters. Each is a loop that compares what should be with what is. A job that fails begins again,
 //! from the replicated state and from what the source answers. So does that of a new leader.
 
-mod copy;
+pub(crate) mod copy;
 mod cutover;
 mod front;
 mod hashes;

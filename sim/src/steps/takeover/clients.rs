@@ -46,6 +46,9 @@ fn step(put: pb::PutRequest) -> pb::RequestOp {
     pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }
 }
 
+/// The most that one revision of [`Client::churn`] has.
+pub(super) const REVISION_BYTES_MAX: usize = 8_000;
+
 impl Client {
     /// Starts all clients.
     pub(super) fn start(&mut self, host: &NodeHandle) {
@@ -255,7 +258,10 @@ impl Client {
     pub(super) async fn churn(&mut self, channel: Channel) {
         let (mut kv, first) = (KvClient::new(channel), self.random.below(40));
         let key = |number: u64| Bytes::from(format!("m{number:02}"));
-        let value = vec![first as u8; *self.random.pick(&[0, 10, 600])];
+        let mut value = vec![first as u8; *self.random.pick(&[0, 10, 600])];
+        if self.ledger.lock().wants_small_values {
+            value.truncate(10);
+        }
         let mut steps: Vec<_> = (first..first + self.random.below(12))
             .map(|number| step(put(key(number), value.clone(), 0)))
             .collect();

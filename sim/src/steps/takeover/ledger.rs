@@ -43,6 +43,8 @@ pub(super) struct Ledger {
     leases: BTreeMap<Bytes, Lease>,
     /// The revision that has created the key that is never deleted.
     pub(super) lasting_since: Option<i64>,
+    /// Whether the operator has asked the clients to write only small values until a switch has succeeded.
+    pub(super) wants_small_values: bool,
 }
 
 impl Ledger {

@@ -46,7 +46,7 @@ use crate::random::Random;
 use crate::report::Failure;
 use crate::simulation::{HEAL_NS_MAX, MILLISECOND, SECOND};
 use crate::workload::grpc::{self, Channel};
-use clients::{Client, put};
+use clients::{Client, REVISION_BYTES_MAX, put};
 use sites::{ALL, CLIENTS, Layout, NEW, OLD, Sites, Volume, name, own_address};
 
 const SUCCEEDS: &str = "a switch succeeds when nothing fails";
@@ -313,7 +313,26 @@ impl Operator {
                 self.pass(300 * MILLISECOND).await?;
             }
         }
-        self.until(SUCCEEDS, async |this| {
+        self.repeat_switch(site, action, phases).await
+    }
+
+    /// Repeats a command without faults.
+    ///
+    /// In some runs, single revisions exceed the limit of a watch, which they cannot in a real cluster. Each then costs the copy a
+    /// snapshot, so it may never be current for long enough. After half of the time, the clients of such a run write less.
+    async fn repeat_switch(
+        &mut self,
+        site: Range<usize>,
+        action: Action,
+        phases: &[&str],
+    ) -> Result<FollowReport, Failure> {
+        let half_time_ns = self.sites.context.time.now_ns() + HEAL_NS_MAX / 2;
+        let switched = self.until(SUCCEEDS, async |this| {
+            if this.sites.context.time.now_ns() >= half_time_ns
+                && etcd::internal::response_bytes_max() < REVISION_BYTES_MAX
+            {
+                this.client.ledger.lock().wants_small_values = true;
+            }
             let answer = this.command(site.clone(), action, false).await;
             let report = this.report(site.clone()).await?;
             if phases.contains(&&*report.phase) {
@@ -326,8 +345,10 @@ impl Operator {
                     answer.map_or_else(|why| why, |it| it.lines.join("; "))
                 ))
             }
-        })
-        .await
+        });
+        let switched = switched.await;
+        self.client.ledger.lock().wants_small_values = false;
+        switched
     }
 
     /// A command that must change nothing.
