@@ -129,7 +129,7 @@ impl Survey {
             let advice = if *nodes < self.shown.nodes && (self.shown.has_leader || !other.has_leader) {
                 format!("Correct the endpoints, or stop the nodes at {at} and keep their files")
             } else {
-                "A person must choose the side that goes on".to_owned()
+                "A person must choose the side that goes on, unless one is the standby of the other".to_owned()
             };
             format!(
                 "another cluster answers at {at}, and is not shown: cluster {id}, with {} leader; answering nodes: {nodes} there, {} \

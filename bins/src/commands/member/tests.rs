@@ -59,7 +59,9 @@ fn an_address_is_taken_only_by_a_member_that_answers_and_has_not_moved() {
     assert_eq!(owners(&view, "h:11"), [1]);
     assert!(owners(&view, "h:31").is_empty(), "member 3 is silent");
     view.membership.configuration.nodes.insert(NodeId(1), member_at(7));
-    view.membership.overrides.insert(NodeId(1), flag(1).addresses);
+    view.membership
+        .overrides
+        .insert(NodeId(1), Addresses { peer: "h:11".to_owned(), client: "h:10".to_owned() });
     assert!(owners(&view, "h:11").is_empty(), "only the leader's file still has member 1 there");
 }
 

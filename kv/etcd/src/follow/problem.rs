@@ -34,7 +34,9 @@ pub enum Problem {
     },
     /// Another store answers at an address of the source.
     #[error(
-        "{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source. Only an empty cluster can begin to follow another store"
+        "{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source. If the source was \
+        restored, or replaced with --accept-loss, this cluster cannot follow it, and may have writes that it lacks: promote this cluster, \
+        or empty it"
     )]
     OtherCluster {
         /// That address.
