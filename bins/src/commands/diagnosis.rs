@@ -179,11 +179,13 @@ fn advice_for_space(full: &[String], more: usize, down: &[String]) -> String {
 }
 
 impl Facts<'_> {
+    /// The report with the newest voters. Within a term, that is the one with the longest log: the commit index starts low after a restart.
+    fn newest(&self) -> Option<&NodeReport> {
+        self.reports.iter().copied().max_by_key(|report| (report.term, report.last))
+    }
+
     fn explain(&self) -> String {
-        // The longest log has the newest voters. The commit index starts low after a restart.
-        let Some(&newest) = self.reports.iter().max_by_key(|report| (report.term, report.last)) else {
-            return "no leader".to_owned();
-        };
+        let Some(newest) = self.newest() else { return "no leader".to_owned() };
         if newest.term == 0 && self.reports.iter().any(|report| report.id == NO_ID.0) {
             return NOBODY_HAS_DATA.to_owned();
         }

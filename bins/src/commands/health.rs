@@ -24,7 +24,7 @@ pub(crate) async fn reports(endpoints: &[String], global: &GlobalArgs) -> Option
     for endpoint in endpoints {
         let mut client = HealthReportsClient::new(channel(global, endpoint, timeout).ok()?);
         match client.collect(CollectHealthRequest {}).await.map_err(|error| error.code()) {
-            // It is still starting.
+            // That member is still starting.
             Ok(response) if response.get_ref().reports.is_empty() => unavailable += 1,
             Ok(response) => {
                 let reports = response.into_inner().reports.into_iter();

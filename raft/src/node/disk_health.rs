@@ -11,7 +11,7 @@ pub struct DiskHealth {
     pub space: Space,
     /// Whether `space` says nothing yet, because the node has just started, or catches up with data that might not fit.
     pub is_unmeasured: bool,
-    /// Whether the oldest write to the log, or a probe of the idle disk, has taken an election timeout.
+    /// Whether the oldest write to the log, or a small job such as a probe of the idle disk, has taken an election timeout.
     pub is_stalled: bool,
     /// Whether the state machine has had committed entries for that long, and has applied none of them.
     pub is_apply_stalled: bool,

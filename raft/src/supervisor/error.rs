@@ -292,9 +292,10 @@ fn advice(objection: &Objection, is_shared: bool, path: &Path) -> String {
         // recovering it alone.
         Objection::Majority { .. } => RECOVER_ALL.to_owned(),
         Objection::Led { .. } | Objection::OldCluster { .. } if is_shared => RECOVER_ALL.to_owned(),
-        Objection::Led { .. } | Objection::OldCluster { .. } => {
-            "remove the flag, or stop the others first".to_owned()
+        Objection::Led { .. } => {
+            "remove the flag. To recover all the same, stop the others, and give all directories to `raftkv recover`".to_owned()
         }
+        Objection::OldCluster { .. } => "remove the flag, or stop the others first".to_owned(),
         Objection::Unidentified { .. } => {
             "correct this member's TLS settings for peers, or stop that node first".to_owned()
         }

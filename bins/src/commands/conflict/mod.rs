@@ -213,8 +213,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
     let mut lines = vec![format!("Nothing was changed. {finding}. Leases and users are not compared.")];
     if differs || is_held {
         lines.push(format!(
-            "To go on with the data there: move the files in {dir} elsewhere, and start this member. Without self-healing, first \
-             remove its id there if it is still listed, and add it under a new one."
+            "To go on with the data there: move the files in {dir} elsewhere. With self-healing, start this member. \
+             Otherwise remove its id there if it is still listed, start it with a new id and --join, and add it."
         ));
     }
     if differs {

@@ -338,7 +338,12 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
         print_json(&view.with_reports(global).await.json())?;
     } else {
         let Addresses { peer, client } = addresses;
-        print(format!("member {} serves peers at {peer} and clients at {client}", id.0).as_bytes())?;
+        let text = if has_run {
+            format!("member {} serves peers at {peer} and clients at {client}", id.0)
+        } else {
+            format!("member {} is expected at {peer}, and records its client address when it starts", id.0)
+        };
+        print(text.as_bytes())?;
     }
     Ok(ExitCode::SUCCESS)
 }

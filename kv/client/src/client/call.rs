@@ -184,7 +184,7 @@ struct RequestState {
     follows: u32,
     /// Nodes that did not answer since the last pause. Others may still name them as leader.
     silent: Vec<Arc<str>>,
-    /// The first member of a closed site that has refused this watch, since any member has given a temporary reason.
+    /// The first member of a closed site that has refused this watch. Cleared when a member gives a temporary reason.
     first_closed: Option<Arc<str>>,
     pause: Duration,
     /// How long the next attempt waits for its answer.

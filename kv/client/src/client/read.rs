@@ -93,7 +93,8 @@ impl Client {
             }
             let now = self.inner.clock.now();
             let waited = now.since(asked_at);
-            let has_waited_for_source = waited >= attempt_timeout / 2;
+            // A copy waits for three quarters of an attempt, and for 3 s at most. Other refusals come at once.
+            let has_waited_for_source = waited >= (attempt_timeout / 2).min(Duration::from_secs(1));
             let has_time_for_more = deadline.since(now) >= attempt_timeout;
             if !has_waited_for_source || !has_time_for_more {
                 return result;
@@ -102,7 +103,7 @@ impl Client {
         }
     }
 
-    /// Reads a range that has no more than one page. The first refusal of a copy is final.
+    /// Like [`page`](Self::page) for the first page, but a copy is not asked again.
     pub(super) async fn peek(
         &self,
         range: &Range,

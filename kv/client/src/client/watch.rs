@@ -25,7 +25,8 @@ pub struct Watch {
 
 impl Client {
     /// Starts a watch. Without a first revision in the request, it reports all changes that begin after this call has
-    /// returned, and none that was acknowledged before the call. A standby without its source may also report such changes.
+    /// returned, and none that was acknowledged before the call. A standby without its source, or a site that its standby has
+    /// closed, may also report such changes.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -34,9 +34,8 @@ pub enum Problem {
     },
     /// Another store answers at an address of the source.
     #[error(
-        "{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source. If the source was \
-        restored, or replaced with --accept-loss, this cluster cannot follow it, and may have writes that it lacks: promote this cluster, \
-        or empty it"
+        "{endpoint} is in cluster {found:x}, but the source is cluster {expected:x}; correct --source. If that store has \
+        replaced the source, this cluster cannot follow it, and may have writes that it lacks"
     )]
     OtherCluster {
         /// That address.

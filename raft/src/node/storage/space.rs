@@ -415,7 +415,8 @@ impl SpaceWatch {
         true
     }
 
-    /// A number for the job that the worker is in. All its jobs are small, so the disk hangs if the number stays the same for long.
+    /// A number for the job that the worker is in. A job takes a few calls, so the disk hangs or is far too slow if the number
+    /// stays the same for long.
     pub(super) fn running_job(&self) -> Option<u64> {
         let steps = self.job_steps.load(Ordering::Relaxed);
         (steps % 2 == 1).then_some(steps)

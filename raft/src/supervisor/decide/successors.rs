@@ -90,7 +90,7 @@ impl Successors {
 
 /// Whether the leader may give `learner` the vote of another member by itself. Otherwise the learner waits for the operator.
 ///
-/// That member has its name or its address. It may be newer, if an old learner's volume was started in its place. After a swap of
+/// That member has the learner's name or address. It is the newer of the two if an old learner's volume was started in its place. After a swap of
 /// volumes, it is instead one of two voters with the same name.
 #[must_use]
 pub fn may_replace_a_voter(learner: NodeId, configuration: &Configuration, naming: Naming) -> bool {
