@@ -142,6 +142,8 @@ fn a_standby_is_promoted_without_loss_and_the_old_site_follows_it() {
         "{metrics}"
     );
     expect(&second, "cut", 2, "Nothing has changed");
+    let both = raftkv(&["promote", "--endpoints", &format!("{},{}", first.client, second.client)], "");
+    assert!(code(&both) == 2 && stderr(&both).contains("different clusters"), "{}", stderr(&both));
     expect(&second, "promote --dry-run", 0, "the source takes writes until");
     expect(&second, "promote", 0, "takes writes, after a pause");
     expect(&first, "put k 9", 2, "takes no writes");

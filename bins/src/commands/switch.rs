@@ -1,12 +1,16 @@
 //! `raftkv cut` and `raftkv promote`: ask the cluster to change the side that takes writes, and say which one does afterwards.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use etcd::proto::raftkvpb::condition_client::ConditionClient;
 use etcd::proto::raftkvpb::follow_client::FollowClient;
 use etcd::proto::raftkvpb::switch_request::Action;
 use etcd::proto::raftkvpb::switch_response::Outcome;
-use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, FrontReport, SwitchRequest, SwitchResponse};
+use etcd::proto::raftkvpb::{
+    ConditionRequest, FollowReport, FollowReportRequest, FrontReport, SwitchRequest, SwitchResponse,
+};
 use futures_util::future::{join_all, select_ok};
 use raft::clock::{Clock, RealClock, sleep};
 use serde_json::{Value, json};
@@ -21,6 +25,8 @@ use crate::output::{print, print_json, terminal};
 /// How long the cluster may take for its checks and the switch, and then to agree on the outcome.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an endpoint may take to name its cluster.
+const IDENTITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd's client waits about a second before it connects again.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -143,11 +149,29 @@ async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Res
     }
 }
 
+/// With the endpoints of both sites, either could be promoted, and the outcome could be read at the other one.
+async fn expect_one_cluster(global: &GlobalArgs) -> Result<(), Failure> {
+    let cluster_at = async |endpoint: &String| {
+        let mut client = ConditionClient::new(channel(global, endpoint, IDENTITY_TIMEOUT).ok()?);
+        let cluster = client.report(ConditionRequest {}).await.ok()?.into_inner().cluster;
+        (!cluster.is_empty()).then(|| (cluster, endpoint.clone()))
+    };
+    let found = join_all(global.endpoints.iter().map(cluster_at)).await;
+    let endpoint_by_cluster: BTreeMap<String, String> = found.into_iter().flatten().collect();
+    match &Vec::from_iter(endpoint_by_cluster.into_values())[..] {
+        [one, other, ..] => Err(Failure::NotDone(format!(
+            "{one} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 async fn switch(
     mut request: SwitchRequest,
     args: SwitchArgs,
     mut global: GlobalArgs,
 ) -> Result<ExitCode, Failure> {
+    expect_one_cluster(&global).await?;
     let (deadline, mut told) = (RealClock.now() + args.wait, Vec::new());
     loop {
         let (before, endpoint) = confirmed_report(&global).await?;
