@@ -251,11 +251,24 @@ impl Facts<'_> {
                 "{state}: {count}, but not all have opened their data yet; one that waits for disk space says so in its log; try \
                  again in a moment"
             ),
-            (true, 0) => format!(
-                "{state}: {count}; an election may be under way, or a member may hang; try again in a moment"
-            ),
+            (true, 0) => format!("{state}: {count}; {}", self.advice_for_majority(&newest)),
             (true, _) => format!("{state}: {count}, {needed} needed; start {start}"),
         }
+    }
+
+    /// What to do if a majority of the voters in the `newest` report runs. That report can be stale: a deposed leader has a long log too.
+    fn advice_for_majority(&self, newest: &NodeReport) -> String {
+        let voters = self.reports.iter().flat_map(|report| &report.voters);
+        let others: BTreeSet<&u64> =
+            voters.filter(|id| !newest.voters.contains(id) && self.report(**id).is_none()).collect();
+        if others.is_empty() {
+            return "an election may be under way, or a member may hang; try again in a moment".to_owned();
+        }
+        let others: Vec<String> = others.into_iter().map(|id| self.named(*id)).collect();
+        format!(
+            "but some logs name further voters: {}. If no leader is elected, start them",
+            others.join(", ")
+        )
     }
 
     /// Continues the message about an obstacle with the voters at whose addresses nothing runs. With them, there may be a majority
@@ -397,8 +410,11 @@ mod tests {
     fn the_voters_of_the_longest_log_count() {
         let current = NodeReport { last: 9, ..reports(5, &[1], 4).remove(0) };
         let stale = NodeReport { last: 5, ..reports(3, &[2], 4).remove(0) };
-        let text = diagnosis_with(&[current, stale], &[]);
+        let text = diagnosis_with(&[current.clone(), stale.clone()], &[]);
         assert!(text.starts_with("no leader: 2 of 5 voters reachable, 3 needed"), "{text}");
+        let deposed = NodeReport { last: 20, ..stale };
+        let text = diagnosis_with(&[current, deposed], &[]);
+        assert!(text.contains("further voters: member 4 (h:4), member 5 (h:5)."), "{text}");
     }
 
     #[test]

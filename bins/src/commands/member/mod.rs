@@ -261,9 +261,16 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
     check_new(&view, &args.new)?;
     let done = format!("member {} replaced member {}", new.0, old.0);
     match (view.role(old), view.role(new)) {
-        (None, Some(MemberRole::Voter | MemberRole::Learner)) if view.is_removed(old) => {
+        (None, Some(MemberRole::Voter)) if view.is_removed(old) => {
             changing.print_done(&done).await?;
             return Ok(ExitCode::SUCCESS);
+        }
+        // The cluster no longer knows whether the old member had a vote.
+        (None, Some(MemberRole::Learner)) if view.is_removed(old) => {
+            return Err(Failure::Negative(format!(
+                "member {0} is removed already, and member {1} is a learner; if it is to vote, run `raftkv member promote {1}`",
+                old.0, new.0
+            )));
         }
         (None, _) => return Err(refused(Reason::NotMember(old))),
         _ => {}
