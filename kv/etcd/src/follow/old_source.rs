@@ -93,7 +93,7 @@ impl Follower {
             && stranger.cluster_for_stranger().await.is_some_and(is_other)
         {
             self.note_split_brain(format!(
-                "the source at {} takes writes too; stop one of the two, and make it a standby with empty data directories",
+                "the source at {} takes writes too; stop one of the two, keep its files for `raftkv conflict`, and make it a standby with empty data directories",
                 stranger.endpoint.name()
             ));
             self.sleep(PAUSE).await;

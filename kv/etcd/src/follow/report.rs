@@ -92,7 +92,7 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
     let mut problems = report.problems.clone();
     match view.state.phase {
         Phase::Stranded => problems.push(
-            "to follow again, stop all its members and start them with empty data directories; to go on with its data, run `raftkv promote`".to_owned(),
+            "to follow again, save a backup if the source may lack its writes, stop all its members and start them with empty data directories; to go on with its data, run `raftkv promote`".to_owned(),
         ),
         _ if failure.is_empty() => {}
         Phase::TookOver => {
