@@ -315,6 +315,17 @@ fn an_interrupted_replacement_continues() {
     assert!(stdout(&output).ends_with("member 4 replaced member 3\n"), "{}", output_of(&output));
     let expected = vec![Change::Remove(NodeId(3)), Change::Promote(NodeId(4))];
     assert_eq!(node.lock().unwrap().changes, [(expected, Some(7))], "both in one change");
+    // A dry run does not count on a learner that is silent.
+    let mut node = ScriptedNode::new(applies);
+    node.report.peers[2].answers = false;
+    let (output, _) = member(node, &["replace", "3", "4=127.0.0.1:41,127.0.0.1:40", "--dry-run"]);
+    assert!(stdout(&output).contains("2 answer: none may fail"), "{}", output_of(&output));
+    // Somebody has removed the old member meanwhile, so the new one has no vote.
+    let mut node = ScriptedNode::new(applies);
+    node.membership.configuration.voters.remove(&NodeId(3));
+    node.membership.configuration.removed.insert(NodeId(3));
+    let (output, _) = member(node, &["replace", "3", "4=127.0.0.1:41,127.0.0.1:40"]);
+    assert_eq!(code(&output), 1, "{}", output_of(&output));
     // The replacement is already complete.
     let mut node = ScriptedNode::new(applies);
     node.apply(&[Change::Remove(NodeId(3)), Change::Promote(NodeId(4))]);

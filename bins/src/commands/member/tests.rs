@@ -63,6 +63,7 @@ fn an_address_is_taken_only_by_a_member_that_answers_and_has_not_moved() {
         .overrides
         .insert(NodeId(1), Addresses { peer: "h:11".to_owned(), client: "h:10".to_owned() });
     assert!(owners(&view, "h:11").is_empty(), "only the leader's file still has member 1 there");
+    assert_eq!(owners(&view, "h:71"), [1]);
 }
 
 #[test]

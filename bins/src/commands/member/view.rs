@@ -121,13 +121,11 @@ impl View {
         (!answers || !is_new).then_some(answers)
     }
 
-    /// The members that answer the leader, and have this address for peers. The leader's file and the cluster's list must
-    /// agree on that, because one of them is outdated while members move.
+    /// The members that answer the leader, and that the cluster lists at this address for peers. The leader's file does not count: it is
+    /// outdated while members move.
     pub(super) fn answering_at(&self, peer: &str) -> impl Iterator<Item = NodeId> {
         let answering = self.health().answering().into_iter();
-        answering.filter(move |id| {
-            overlap(&self.addresses(*id).peer, peer) && overlap(&self.listed(*id).peer, peer)
-        })
+        answering.filter(move |id| overlap(&self.listed(*id).peer, peer))
     }
 
     /// The addresses at which the leader reaches `id`. The leader's configuration file overrides the cluster's list.
