@@ -176,7 +176,14 @@ fn run_program() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report(&format!("cannot start: {error}"), NOT_DONE, global.json),
     };
-    let result = runtime.block_on(run(command, &mut global));
+    let only_reads = command.only_reads();
+    let result = runtime.block_on(run(command, &mut global)).map_err(|failure| match failure {
+        // A command prints its result after it has acted.
+        Failure::Output(_) if !only_reads => {
+            Failure::PartlyDone(format!("{failure}; the command may have been done"))
+        }
+        other => other,
+    });
     // Do not wait for a thread that may still be reading stdin.
     runtime.shutdown_background();
     result.unwrap_or_else(|failure| report(&failure.to_string(), failure.exit_code(), global.json))

@@ -119,6 +119,23 @@ fn an_output_that_cannot_be_written() {
         let output = status.output().unwrap();
         assert_eq!(code(&output), 2, "{}", stderr(&output));
     }
+    // A put is done by then, so it must not say that nothing was.
+    cluster.start(2);
+    cluster.start(3);
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let mut put = Command::new(RAFTKV);
+    put.args([
+        "put",
+        "k",
+        "v",
+        "--exactly-once",
+        "--timeout",
+        "60",
+        "--endpoints",
+        &cluster.endpoints.join(","),
+    ]);
+    let output = put.stdout(full).output().unwrap();
+    assert!(code(&output) == 3 && stderr(&output).contains("cannot write stdout"), "{}", stderr(&output));
 }
 
 /// Runs a client command until it fails with exactly this message, once as text and once in JSON. A busy node may not answer

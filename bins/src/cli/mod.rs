@@ -310,6 +310,21 @@ impl Command {
         matches!(self, Self::Txn(_) | Self::Put(PutArgs { value: None, .. }))
     }
 
+    /// Whether no form of this command changes a cluster or a file.
+    pub(crate) const fn only_reads(&self) -> bool {
+        matches!(
+            self,
+            Self::Get(_)
+                | Self::Range(_)
+                | Self::Watch(_)
+                | Self::Status
+                | Self::Top(_)
+                | Self::Why(_)
+                | Self::Conflict(_)
+                | Self::Check(_)
+        )
+    }
+
     /// Whether this command talks to a cluster that is already running.
     pub(crate) fn needs_cluster(&self) -> bool {
         match self {
