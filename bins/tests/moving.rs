@@ -193,7 +193,8 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     drop(restored);
 
     let [third, fourth] = [(); 2].map(|()| Single::started(&[&source(&first)]));
-    for standby in [&third, &fourth] {
+    let knows_both = Single::started(&[&format!("{},http://{}", source(&first), third.client)]);
+    for standby in [&third, &fourth, &knows_both] {
         wait_for(standby, "status", "the hashes were equal");
     }
     expect(&third, "promote", 0, "takes writes, after a pause");
@@ -214,7 +215,8 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     let output = raftkv(&Vec::from_iter(both.split(' ')), "");
     assert_eq!(stdout(&output), "put\tk\t1\nput\tk\t3\n");
     expect(&first, "watch k", 2, "another store does");
-    drop((third, fourth));
+    wait_for(&knows_both, "get k --serializable", "3");
+    drop((third, fourth, knows_both));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");
     expect(&first, "promote", 1, "has closed this cluster");

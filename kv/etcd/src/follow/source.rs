@@ -223,6 +223,11 @@ impl Source {
         Err(Problem::Everywhere(failures))
     }
 
+    /// Makes the next session begin with another endpoint.
+    pub(super) fn prefer_next_endpoint(&self) {
+        self.preferred.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// A session with each member, without a first call or a login. Their ids and revisions are 0.
     pub(super) fn unchecked_sessions(&self) -> Vec<Session> {
         self.endpoints.iter().map(|endpoint| self.unchecked_session(endpoint)).collect()

@@ -122,6 +122,10 @@ impl Follower {
             let view = self.view();
             let session = self.session().await?;
             self.note_contact(session.revision);
+            // `--source` may also name the site that has taken over.
+            if !session.is_current && !raft::mutant!("closed-source-kept") {
+                self.setup.source.prefer_next_endpoint();
+            }
             if view.state.users.is_some() && !view.state.is_loading(view.revision) {
                 self.copy_compaction(&session, state.turn).await?;
                 if round % LEASE_POLLS == 0 {
