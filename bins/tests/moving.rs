@@ -216,6 +216,7 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     assert_eq!(stdout(&output), "put\tk\t1\nput\tk\t3\n");
     expect(&first, "watch k", 2, "another store does");
     wait_for(&knows_both, "get k --serializable", "3");
+    expect(&knows_both, "get k", 0, "3");
     drop((third, fourth, knows_both));
     first.start(&[]);
     expect(&first, "put k 9", 2, "takes no writes");

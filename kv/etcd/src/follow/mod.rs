@@ -337,8 +337,10 @@ impl Agent for Follower {
             loop {
                 match self.session().await {
                     Ok(session) if session.is_current => return session.revision,
-                    _ => self.sleep(READ_PAUSE).await,
+                    Ok(session) => self.setup.source.leave_if_not_current(&session),
+                    Err(_) => {}
                 }
+                self.sleep(READ_PAUSE).await;
             }
         })
     }

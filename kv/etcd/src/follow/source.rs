@@ -130,7 +130,7 @@ async fn send(call: Arc<Call>, request: Request<Body>) -> Result<Response<Body>,
 /// A store with etcd's API.
 pub struct Source {
     endpoints: Vec<Endpoint>,
-    /// The endpoint that has answered last.
+    /// The endpoint to ask first, modulo their number. It is usually the one that has answered last.
     preferred: AtomicUsize,
     login: Mutex<Option<pb::AuthenticateRequest>>,
     pub(crate) read_password: Option<ReadPassword>,
@@ -223,9 +223,11 @@ impl Source {
         Err(Problem::Everywhere(failures))
     }
 
-    /// Makes the next session begin with another endpoint.
-    pub(super) fn prefer_next_endpoint(&self) {
-        self.preferred.fetch_add(1, Ordering::Relaxed);
+    /// If `session` has led to a closed site, the next one begins with another endpoint. That may belong to the site that has taken over.
+    pub(super) fn leave_if_not_current(&self, session: &Session) {
+        if !session.is_current && !raft::mutant!("closed-source-kept") {
+            self.preferred.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// A session with each member, without a first call or a login. Their ids and revisions are 0.

@@ -122,13 +122,11 @@ impl Follower {
             let view = self.view();
             let session = self.session().await?;
             self.note_contact(session.revision);
-            // `--source` may also name the site that has taken over.
-            if !session.is_current && !raft::mutant!("closed-source-kept") {
-                self.setup.source.prefer_next_endpoint();
-            }
+            self.setup.source.leave_if_not_current(&session);
             if view.state.users.is_some() && !view.state.is_loading(view.revision) {
                 self.copy_compaction(&session, state.turn).await?;
-                if round % LEASE_POLLS == 0 {
+                // A closed site lacks the leases that this copy has got from the new one.
+                if round % LEASE_POLLS == 0 && session.is_current {
                     was_cut = self.copy_leases(&session, state.turn, false).await?;
                 }
                 self.poll_users(&session).await?;
