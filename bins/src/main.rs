@@ -178,7 +178,7 @@ fn run_program() -> ExitCode {
     };
     let only_reads = command.only_reads();
     let result = runtime.block_on(run(command, &mut global)).map_err(|failure| match failure {
-        // A command prints its result after it has acted.
+        // The output may have failed after the command has acted.
         Failure::Output(_) if !only_reads => {
             Failure::PartlyDone(format!("{failure}; the command may have been done"))
         }

@@ -266,7 +266,7 @@ impl Facts<'_> {
         }
         let others: Vec<String> = others.into_iter().map(|id| self.named(*id)).collect();
         format!(
-            "but some logs name further voters: {}. If no leader is elected, start them",
+            "some logs name further voters: {}. If no leader is elected, start those that were not removed",
             others.join(", ")
         )
     }

@@ -149,7 +149,7 @@ async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Res
     }
 }
 
-/// With the endpoints of both sites, either could be promoted, and the outcome could be read at the other one.
+/// Refuses endpoints of two clusters. With those of both sites, either could be promoted, and the outcome could be read at the other one.
 async fn expect_one_cluster(global: &GlobalArgs) -> Result<(), Failure> {
     let cluster_at = async |endpoint: &String| {
         let mut client = ConditionClient::new(channel(global, endpoint, IDENTITY_TIMEOUT).ok()?);

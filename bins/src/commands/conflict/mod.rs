@@ -213,8 +213,9 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
     let mut lines = vec![format!("Nothing was changed. {finding}. Leases and users are not compared.")];
     if differs || is_held {
         lines.push(format!(
-            "To go on with the data there: move the files in {dir} elsewhere. If they are a copy of a member that runs \
-             there, that is all. With self-healing, start this member. Otherwise remove it there if it is still listed, and add a new one."
+            "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. If the files are \
+             a copy of a member that runs there, change no member. In other cases, start this member with self-healing, or else remove it \
+             there if it is still listed, and add a new one."
         ));
     }
     if differs {
@@ -226,7 +227,7 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         } else {
             format!(
                 "Then {first}start all members. If this one still stops, or its side has no majority, stop them again, and first run `raftkv \
-                 recover {dir} --apply`, with the directories of all members of this side. Without self-healing, replace the emptied members."
+                 recover {dir} --apply`, with the directories of all members of this side. Without self-healing, remove the emptied members that are still listed, and add new ones."
             )
         };
         lines.push(format!(

@@ -283,8 +283,8 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         )));
     }
     // The command waits until the new member answers. A dry run shows whether one that is added already does so now.
-    let expected = if args.change.dry_run && view.role(new).is_some() { None } else { Some(new) };
-    if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), expected)? {
+    let also_answers = if args.change.dry_run && view.role(new).is_some() { None } else { Some(new) };
+    if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), also_answers)? {
         changing.print_plan()?;
         return Ok(yes_if(safe));
     }
