@@ -217,7 +217,11 @@ impl Source {
                     self.preferred.store(at, Ordering::Relaxed);
                     return Ok(session);
                 }
-                Err(problem) => failures.push(problem),
+                Err(problem) => {
+                    // A read may give up before it has passed several endpoints that hang. The next one must not begin with them again.
+                    self.preferred.store(at + 1, Ordering::Relaxed);
+                    failures.push(problem);
+                }
             }
         }
         Err(Problem::Everywhere(failures))
