@@ -1,6 +1,5 @@
 //! `raftkv cut` and `raftkv promote`: ask the cluster to change the side that takes writes, and say which one does afterwards.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -149,21 +148,24 @@ async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Res
     }
 }
 
-/// Refuses endpoints of two clusters. With those of both sites, either could be promoted, and the outcome could be read at the other one.
-async fn expect_one_cluster(global: &GlobalArgs) -> Result<(), Failure> {
+/// The endpoints that are known to belong to one cluster, or all if none answers in time. Refuses those of two clusters.
+///
+/// With the endpoints of both sites, either could be promoted, and the outcome could be read at the other one.
+async fn endpoints_of_one_cluster(global: &GlobalArgs) -> Result<Vec<String>, Failure> {
     let cluster_at = async |endpoint: &String| {
         let mut client = ConditionClient::new(channel(global, endpoint, IDENTITY_TIMEOUT).ok()?);
         let cluster = client.report(ConditionRequest {}).await.ok()?.into_inner().cluster;
-        (!cluster.is_empty()).then(|| (cluster, endpoint.clone()))
+        (!cluster.is_empty()).then(|| (endpoint.clone(), cluster))
     };
-    let found = join_all(global.endpoints.iter().map(cluster_at)).await;
-    let endpoint_by_cluster: BTreeMap<String, String> = found.into_iter().flatten().collect();
-    match &Vec::from_iter(endpoint_by_cluster.into_values())[..] {
-        [one, other, ..] => Err(Failure::NotDone(format!(
-            "{one} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
-        ))),
-        _ => Ok(()),
+    let answers = join_all(global.endpoints.iter().map(cluster_at)).await;
+    let found: Vec<(String, String)> = answers.into_iter().flatten().collect();
+    let Some((first, cluster)) = found.first() else { return Ok(global.endpoints.clone()) };
+    if let Some((other, _)) = found.iter().find(|(_, its_cluster)| its_cluster != cluster) {
+        return Err(Failure::NotDone(format!(
+            "{first} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
+        )));
     }
+    Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
 async fn switch(
@@ -171,7 +173,7 @@ async fn switch(
     args: SwitchArgs,
     mut global: GlobalArgs,
 ) -> Result<ExitCode, Failure> {
-    expect_one_cluster(&global).await?;
+    global.endpoints = endpoints_of_one_cluster(&global).await?;
     let (deadline, mut told) = (RealClock.now() + args.wait, Vec::new());
     loop {
         let (before, endpoint) = confirmed_report(&global).await?;
