@@ -529,6 +529,30 @@ mod tests {
     }
 
     #[test]
+    fn a_search_that_was_given_up_goes_on_after_the_endpoints_that_have_failed() {
+        let endpoint = Endpoint {
+            name: "source".into(),
+            call: Arc::new(|_| Box::pin(std::future::pending())),
+            token: Arc::default(),
+            refusal: Arc::default(),
+        };
+        let source = Source::new(vec![endpoint; 3], Arc::new(clock::RealClock));
+        let asked = Mutex::new(Vec::new());
+        for hanging in [1, 2] {
+            let open = |at| -> BoxFuture<'static, _> {
+                asked.lock().unwrap().push(at);
+                if at == hanging {
+                    Box::pin(std::future::pending())
+                } else {
+                    Box::pin(async { Err("no answer".into()) })
+                }
+            };
+            assert!(source.first_session(&open).now_or_never().is_none());
+        }
+        assert_eq!(*asked.lock().unwrap(), [0, 1, 1, 2]);
+    }
+
+    #[test]
     fn only_the_password_that_was_refused_waits_for_its_next_login() {
         let endpoint = Endpoint {
             name: "source".into(),
