@@ -25,6 +25,12 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
+/// A removed member loses its leader just before it stops. Its clients must go on at another member, which they do not after "no leader".
+fn is_removed(api: &Api) -> bool {
+    let members = api.follow().members();
+    !members.is_empty() && !members.iter().any(|id| id.0 == api.monitor().member_state().member)
+}
+
 /// Ends `responses` with an error when the server stops or is stranded, and with `needs_leader` also when this member is cut off
 /// from its leader.
 ///
@@ -40,7 +46,9 @@ pub(crate) fn guard<T: 'static>(
         tokio::select! {
             biased;
             () = api.stopping() => Error::STOPPED,
-            () = api.monitor().without_leader(), if needs_leader => Error::NO_LEADER,
+            () = api.monitor().without_leader(), if needs_leader => {
+                if is_removed(&api) { Error::STOPPED } else { Error::NO_LEADER }
+            }
             // etcd's clients give up a watch after "no leader". After this error, they continue it on another member.
             () = until_stranded(&api), if !raft::mutant!("stranded-streams-stay") => Error::LEADER_CHANGED,
         }
