@@ -150,13 +150,13 @@ async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Opt
             return Err(Error::LEADER_CHANGED.into());
         }
         if !monitor.has_leader().await {
-            return Err(Error::NO_LEADER.into());
+            return Err(stream::leaderless_error(api).into());
         }
     }
     let api = tokio::select! {
         biased;
         allowed = access::admit(api, request) => allowed?,
-        () = monitor.without_leader(), if needs_leader => return Err(Error::NO_LEADER.into()),
+        () = monitor.without_leader(), if needs_leader => return Err(stream::leaderless_error(api).into()),
     };
     let room = match traffic {
         Traffic::Probe => None,

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Future, Stream, StreamExt, TryStreamExt, future};
+use futures_util::{Future, FutureExt, Stream, StreamExt, TryStreamExt, future};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -25,10 +25,15 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// A removed member loses its leader just before it stops. Its clients must go on at another member, which they do not after "no leader".
-fn is_removed(api: &Api) -> bool {
-    let members = api.follow().members();
-    !members.is_empty() && !members.iter().any(|id| id.0 == api.monitor().member_state().member)
+/// The error for a client that [needs a leader](needs_leader), when this member has none.
+///
+/// After a removal, the node stops a moment before the server. Its clients must go on at another member, which they do not after
+/// "no leader".
+pub(crate) fn leaderless_error(api: &Api) -> Error {
+    // A node that starts knows no members, and one that runs counts as without a leader only after some time.
+    let has_started = !api.follow().members().is_empty();
+    let has_stopped = has_started && api.monitor().without_leader().now_or_never().is_some();
+    if has_stopped { Error::STOPPED } else { Error::NO_LEADER }
 }
 
 /// Ends `responses` with an error when the server stops or is stranded, and with `needs_leader` also when this member is cut off
@@ -46,9 +51,7 @@ pub(crate) fn guard<T: 'static>(
         tokio::select! {
             biased;
             () = api.stopping() => Error::STOPPED,
-            () = api.monitor().without_leader(), if needs_leader => {
-                if is_removed(&api) { Error::STOPPED } else { Error::NO_LEADER }
-            }
+            () = api.monitor().without_leader(), if needs_leader => leaderless_error(&api),
             // etcd's clients give up a watch after "no leader". After this error, they continue it on another member.
             () = until_stranded(&api), if !raft::mutant!("stranded-streams-stay") => Error::LEADER_CHANGED,
         }
