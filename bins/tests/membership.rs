@@ -429,7 +429,7 @@ fn reads_by_lease_are_switched_on_and_off() {
 fn a_removed_follower_exits() {
     let mut cluster = Cluster::started();
     let follower = leader(&cluster) % 3 + 1;
-    let mut watch = std::net::TcpStream::connect(&cluster.endpoints[follower as usize - 1]).unwrap();
+    let mut watch = std::net::TcpStream::connect(&cluster.endpoints[follower - 1]).unwrap();
     let body = r#"{"create_request": {"key": "aw=="}}"#;
     let head =
         format!("POST /v3/watch HTTP/1.0\r\nGrpc-Metadata-hasleader: true\r\nContent-Length: {}", body.len());
