@@ -209,12 +209,16 @@ fn a_recovered_standby_and_a_closed_site_take_writes_only_with_consent() {
     expect(&first, "get k", 2, "cannot confirm that it is current");
     expect(&first, &format!("lease ttl {}", lease.trim()), 2, "another store does");
     expect(&first, "watch k --from-revision 1 --limit 1", 0, "put");
+    let ended = Command::new("timeout")
+        .args(["20", RAFTKV, "watch", "k", "--endpoints", &first.client])
+        .output()
+        .unwrap();
+    assert!(code(&ended) == 2 && stderr(&ended).contains("another store does"), "{}", stderr(&ended));
     expect(&third, "put k 3", 0, "");
     // The watch goes on at the other site.
     let both = format!("watch k --from-revision 1 --limit 2 --endpoints {},{}", first.client, third.client);
     let output = raftkv(&Vec::from_iter(both.split(' ')), "");
     assert_eq!(stdout(&output), "put\tk\t1\nput\tk\t3\n");
-    expect(&first, "watch k", 2, "another store does");
     wait_for(&knows_both, "get k --serializable", "3");
     expect(&knows_both, "get k", 0, "3");
     drop((third, fourth, knows_both));
