@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -429,20 +428,8 @@ fn reads_by_lease_are_switched_on_and_off() {
 fn a_removed_follower_exits() {
     let mut cluster = Cluster::started();
     let follower = leader(&cluster) % 3 + 1;
-    let mut watch = std::net::TcpStream::connect(&cluster.endpoints[follower - 1]).unwrap();
-    let body = r#"{"create_request": {"key": "aw=="}}"#;
-    let head =
-        format!("POST /v3/watch HTTP/1.0\r\nGrpc-Metadata-hasleader: true\r\nContent-Length: {}", body.len());
-    watch.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
-    watch.read_exact(&mut [0]).unwrap();
-
     expect_success(&cluster, &["member", "remove", &follower.to_string()]);
     run(wait_for_exit(&mut cluster, follower, 0));
-    let mut answer = Vec::new();
-    // The exit may reset the connection.
-    let _ = watch.read_to_end(&mut answer);
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(!answer.contains("no leader"), "etcd's clients would give the watch up: {answer}");
     expect_success(&cluster, &["put", "k", "v"]);
 }
 

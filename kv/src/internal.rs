@@ -17,8 +17,8 @@ pub use crate::server::service::follow::{
     propose_step, set_source_needs_login,
 };
 pub use crate::server::service::health::{
-    full_silent_members, health_reports, is_stranded, own_health, replacement_obstacle, set_follower_health,
-    until_stranded, why_no_promotion,
+    full_silent_members, has_node_stopped, health_reports, is_stranded, own_health, replacement_obstacle,
+    set_follower_health, until_stranded, why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};
 use crate::state_machine::KvReader;

@@ -367,6 +367,25 @@ fn a_stream_that_needs_a_leader_ends_without_one() {
     });
 }
 
+// etcd's clients would give the watch up after "no leader", although the other members serve it.
+#[test]
+fn a_stream_of_a_member_whose_node_has_stopped_sends_its_client_elsewhere() {
+    run(async {
+        let cluster = Cluster::start(1).await;
+        let watch = async || {
+            let mut request = tonic::Request::new(stream::pending());
+            request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+            WatchClient::new(cluster.channel(1)).watch(request).await.map(tonic::Response::into_inner)
+        };
+        let mut open = watch().await.unwrap();
+        // As after a removal, the server outlives the node.
+        cluster.nodes[0].raft().shutdown().await;
+        assert_eq!(open.message().await.unwrap_err().message(), "etcdserver: server stopped");
+        let again = async { watch().await?.message().await };
+        assert_eq!(again.await.unwrap_err().message(), "etcdserver: server stopped");
+    });
+}
+
 // Kubernetes repeats a refused watch at once, for each kind of object.
 #[test]
 fn a_stream_that_needs_a_leader_waits_while_the_member_starts() {

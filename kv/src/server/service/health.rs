@@ -94,6 +94,13 @@ pub fn is_stranded(api: &Api) -> bool {
     api.service.local.is_stranded()
 }
 
+/// Whether the node behind `api` has stopped, as after its removal. Its server may still run for a moment.
+#[must_use]
+pub fn has_node_stopped(api: &Api) -> bool {
+    // The node holds the sender.
+    api.service.local.node().is_some_and(|node| node.leadership.has_changed().is_err())
+}
+
 /// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.
 pub async fn until_stranded(api: &Api) {
     let local = &api.service.local;

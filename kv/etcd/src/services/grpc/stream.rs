@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Future, FutureExt, Stream, StreamExt, TryStreamExt, future};
+use futures_util::{Future, Stream, StreamExt, TryStreamExt, future};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -30,9 +30,7 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 /// After a removal, the node stops a moment before the server. Its clients must go on at another member, which they do not after
 /// "no leader".
 pub(crate) fn leaderless_error(api: &Api) -> Error {
-    // A node that starts knows no members, and one that runs counts as without a leader only after some time.
-    let has_started = !api.follow().members().is_empty();
-    let has_stopped = has_started && api.monitor().without_leader().now_or_never().is_some();
+    let has_stopped = kv::internal::has_node_stopped(api) && !raft::mutant!("stopped-node-says-no-leader");
     if has_stopped { Error::STOPPED } else { Error::NO_LEADER }
 }
 
