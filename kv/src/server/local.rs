@@ -39,7 +39,7 @@ pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 pub(crate) struct Local {
     pub(crate) options: ServerOptions,
     pub(crate) clock: SharedClock,
-    created_at: Monotonic,
+    pub(crate) created_at: Monotonic,
     /// Reads the milliseconds since 1970. Only for what operators are told.
     pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The network for peers.

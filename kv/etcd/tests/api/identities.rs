@@ -194,3 +194,25 @@ fn clusters_that_were_restored_from_one_backup_refuse_the_tokens_of_each_other()
         }
     });
 }
+
+#[test]
+#[ignore = "ci tier"]
+fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() {
+    run(async {
+        let mut cluster = Cluster::start(3).await;
+        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+        KvClient::new(cluster.channel(1)).put(put).await.unwrap();
+        while let Some(node) = cluster.nodes.pop() {
+            node.shutdown().await;
+        }
+        cluster.start_again(1).await;
+        cluster.certify_clients_as("alice");
+        raft::clock::sleep(&raft::clock::RealClock, Duration::from_secs(3)).await;
+
+        let mut kv = KvClient::new(cluster.channel(1));
+        let read = kv.range(pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() });
+        // That is etcdctl's timeout. A wait for the leader takes longer.
+        let found = raft::clock::timeout(&raft::clock::RealClock, Duration::from_secs(5), read).await;
+        assert_eq!(found.unwrap().unwrap().into_inner().count, 1);
+    });
+}

@@ -199,6 +199,12 @@ impl Service {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
+    /// Whether this member has known no leader since its start, a few election timeouts ago or more.
+    pub(super) fn has_started_without_leader(&self) -> bool {
+        let uptime = self.local.clock.now().since(self.local.created_at);
+        self.local.leader_changes.load(Ordering::Relaxed) == 0 && uptime >= LEADERLESS_MAX
+    }
+
     /// Whether this member is a learner that neither the leader nor self-healing will promote.
     pub(crate) fn awaits_promotion(&self) -> bool {
         let Some(node) = self.local.node() else { return false };

@@ -211,8 +211,11 @@ impl Api {
         match proof {
             Proof::None => Ok(Caller::Anonymous),
             Proof::Certificate(_) => {
-                // If this fails, every request that depends on the user fails, too.
-                let _ = self.access().know_users().await;
+                // Without a majority, the wait would only delay the serializable reads that this member can still serve.
+                if !self.service.has_started_without_leader() || raft::mutant!("certificate-awaits-leader") {
+                    // If this fails, every request that depends on the user fails, too.
+                    let _ = self.access().know_users().await;
+                }
                 if let Ok(caller) = check() {
                     return Ok(caller);
                 }
