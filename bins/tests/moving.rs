@@ -418,6 +418,44 @@ fn expect_front_listed(node: &Single) {
 }
 
 #[test]
+fn a_copy_whose_hashes_differ_confirms_no_read_on_any_member() {
+    let mut old = Single::started(&[]);
+    expect(&old, "put k 1", 0, "");
+    old.process = None;
+    assert!(
+        Command::new("cp").args(["-a", &old.path("data"), &old.path("earlier")]).status().unwrap().success()
+    );
+    old.start(&[]);
+    expect(&old, "put k 2", 0, "");
+    let mut copy = Cluster::configured();
+    for id in 1..=3 {
+        let mut command = Command::new(RAFTKV);
+        command.env("RAFTKV_SOURCE", format!("http://{}", old.client));
+        copy.start_with(id, command);
+    }
+    let status = || stdout(&copy.raftkv(&["status"]));
+    run(eventually("it follows", || ready(status().contains("the hashes were equal"))));
+
+    // The source is put back, and passes the copy's revision at an address that the copy does not know.
+    old.process = None;
+    std::fs::remove_dir_all(old.path("data")).unwrap();
+    std::fs::rename(old.path("earlier"), old.path("data")).unwrap();
+    std::mem::swap(&mut old.client, &mut old.spare);
+    old.start(&[]);
+    expect(&old, "put k other", 0, "");
+    expect(&old, "put later 1", 0, "");
+    std::mem::swap(&mut old.client, &mut old.spare);
+    old.start(&[]);
+
+    run(eventually("the hashes differ", || ready(status().contains("DIFFERED"))));
+    for endpoint in &copy.endpoints {
+        let get = |mode| raftkv(&["get", "k", mode, "--timeout", "1", "--endpoints", endpoint], "");
+        run(eventually("the member refuses", || ready(stderr(&get("--any")).contains("cannot confirm"))));
+        assert_eq!(stdout(&get("--serializable")), "2\n");
+    }
+}
+
+#[test]
 fn a_leader_without_a_source_is_replaced() {
     let (old, mut cluster) = (Single::started(&[]), Cluster::configured());
     for id in [1, 2] {

@@ -1,5 +1,6 @@
 //! Compares the history of this cluster with the source's, by the number that `HashKV` gives on each side.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv::command::Revision;
@@ -106,6 +107,7 @@ impl Follower {
         let revision = theirs.revision;
         let is_equal = own == u64::from(theirs.hash);
         self.notes().hashes = Some((revision, is_equal, self.clock.now()));
+        self.differs_from_source.store(!is_equal, Ordering::Relaxed);
         self.note_success(JOB);
         if is_equal {
             return Ok(());

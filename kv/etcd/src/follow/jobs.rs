@@ -63,7 +63,7 @@ impl Follower {
             Box::pin(self.job(upkeep::POLL, polls, || self.poll())),
             Box::pin(self.job(hashes::JOB, leads(is_linked), || self.compare())),
             Box::pin(self.job("hand over", leads(is_linked), || self.hand_over())),
-            Box::pin(self.job("take over", needs_other_leader, || self.replace_idle_leader())),
+            Box::pin(self.job("take over", needs_other_leader, || self.check_leader())),
             Box::pin(self.job("mark", keeps_mark, || self.keep_mark_right())),
             Box::pin(self.job(old_source::JOB, watches_old_source, || self.watch_old_source())),
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),

@@ -1,11 +1,13 @@
 //! What a watch does not tell: when to begin, compactions, leases, and changes of users. Also finds a leader that reaches the source.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv::command::Revision;
 use kv::follow::{Event, Phase};
 use kv::internal::{AskError, Recipient, ask_agent};
+use prost::Message as _;
 use raft::core::NodeId;
 use tonic::Code;
 
@@ -155,11 +157,17 @@ impl Follower {
         }
     }
 
-    /// A leader without a source would neither copy nor replay.
-    pub(super) async fn replace_idle_leader(&self) -> Result<(), Problem> {
+    /// A follower learns the result of the last comparison from its leader. It replaces a leader without a source, which would neither
+    /// copy nor replay.
+    pub(super) async fn check_leader(&self) -> Result<(), Problem> {
         loop {
             self.sleep(SILENCE_MAX / 2).await;
             let answer = ask_agent(&self.api, Recipient::Leader, Message::Report.encode()).await;
+            if let Ok(report) = &answer
+                && let Ok(FollowReport { hashes: Some(hashes), .. }) = FollowReport::decode(&report[..])
+            {
+                self.differs_from_source.store(!hashes.equal, Ordering::Relaxed);
+            }
             if let Err(idle @ AskError::NoAgent(_)) = answer {
                 tracing::warn!("taking the leadership, because {idle}");
                 let _ = self
