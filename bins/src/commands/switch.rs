@@ -165,7 +165,11 @@ async fn endpoints_of_one_cluster(global: &GlobalArgs) -> Result<Vec<String>, Fa
             "{first} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
         )));
     }
-    Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
+    let answering: Vec<String> = found.into_iter().map(|(endpoint, _)| endpoint).collect();
+    for silent in global.endpoints.iter().filter(|endpoint| !answering.contains(endpoint)) {
+        tracing::warn!("{silent} does not name its cluster, and is left out");
+    }
+    Ok(answering)
 }
 
 async fn switch(
@@ -178,7 +182,8 @@ async fn switch(
     loop {
         let (before, endpoint) = confirmed_report(&global).await?;
         if has_arrived(request.action(), &before) {
-            let lines = vec!["there is nothing to do".to_owned()];
+            let lines =
+                vec![format!("there is nothing to do: the cluster at {endpoint} was in that state already")];
             return show(
                 &SwitchResponse { outcome: Outcome::Done.into(), lines, pause_ms: 0 },
                 &before,
@@ -214,6 +219,16 @@ async fn switch(
     }
 }
 
+/// Whether a store without raftkv's services answers at one of the endpoints.
+async fn is_other_store(global: &GlobalArgs) -> bool {
+    let lacks_service = async |endpoint: &String| {
+        let Ok(channel) = channel(global, endpoint, IDENTITY_TIMEOUT) else { return false };
+        let answer = FollowClient::new(channel).report(FollowReportRequest { confirmed: false }).await;
+        answer.is_err_and(|status| status.code() == Code::Unimplemented)
+    };
+    join_all(global.endpoints.iter().map(lacks_service)).await.contains(&true)
+}
+
 /// Finds out what has become of a switch that may have begun.
 async fn conclude(
     request: SwitchRequest,
@@ -225,6 +240,14 @@ async fn conclude(
         match confirmed_report(global).await {
             Ok((after, _)) if !is_switching(&after) => break after,
             _ if RealClock.now() < deadline => sleep(&RealClock, PAUSE).await,
+            // The endpoints were fronts, and lead to etcd again.
+            _ if is_other_store(global).await => {
+                return Err(Failure::PartlyDone(
+                    "the endpoints lead to another store now, as the fronts do after the way back; run `raftkv status` with the members' \
+                     own addresses"
+                        .to_owned(),
+                ));
+            }
             _ if response.outcome() == Outcome::Done => {
                 return Err(Failure::PartlyDone(
                     "the switch is done, but no majority of the cluster answers any more".to_owned(),
