@@ -528,15 +528,14 @@ mod tests {
         assert_eq!([attempts(false), attempts(true)], [2, 1]);
     }
 
+    fn silent_endpoint() -> Endpoint {
+        let call: Arc<Call> = Arc::new(|_| Box::pin(std::future::pending()));
+        Endpoint { name: "source".into(), call, token: Arc::default(), refusal: Arc::default() }
+    }
+
     #[test]
     fn a_search_that_was_given_up_goes_on_after_the_endpoints_that_have_failed() {
-        let endpoint = Endpoint {
-            name: "source".into(),
-            call: Arc::new(|_| Box::pin(std::future::pending())),
-            token: Arc::default(),
-            refusal: Arc::default(),
-        };
-        let source = Source::new(vec![endpoint; 3], Arc::new(clock::RealClock));
+        let source = Source::new(vec![silent_endpoint(); 3], Arc::new(clock::RealClock));
         let asked = Mutex::new(Vec::new());
         for hanging in [1, 2] {
             let open = |at| -> BoxFuture<'static, _> {
@@ -554,12 +553,7 @@ mod tests {
 
     #[test]
     fn only_the_password_that_was_refused_waits_for_its_next_login() {
-        let endpoint = Endpoint {
-            name: "source".into(),
-            call: Arc::new(|_| Box::pin(std::future::pending())),
-            token: Arc::default(),
-            refusal: Arc::default(),
-        };
+        let endpoint = silent_endpoint();
         let mut source =
             Source::new(Vec::new(), Arc::new(clock::RealClock)).with_user("root".into(), "old".into());
         let mut next_password = |in_file: &'static str| {
