@@ -207,12 +207,12 @@ fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() 
         }
         cluster.start_again(1).await;
         cluster.certify_clients_as("alice");
-        raft::clock::sleep(&raft::clock::RealClock, Duration::from_secs(3)).await;
+        sleep(&RealClock, Duration::from_secs(3)).await;
 
         let mut kv = KvClient::new(cluster.channel(1));
         let read = kv.range(pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() });
         // That is etcdctl's timeout. A wait for the leader takes longer.
-        let found = raft::clock::timeout(&raft::clock::RealClock, Duration::from_secs(5), read).await;
+        let found = timeout(&RealClock, Duration::from_secs(5), read).await;
         assert_eq!(found.unwrap().unwrap().into_inner().count, 1);
     });
 }
