@@ -3,7 +3,7 @@
 use clap::Args;
 use kv::command::LeaseId;
 
-const TXN_HELP: &str = r#"Example, which creates the key "lock" unless it exists:
+pub(super) const TXN_HELP: &str = r#"Example, which creates the key "lock" unless it exists:
 
   echo '{"compares": [{"key": "lock", "version": 0}],
          "success": [{"put": {"key": "lock", "value": "me"}}],

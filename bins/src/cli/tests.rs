@@ -7,7 +7,7 @@ fn the_command_line_definition_is_valid() {
 
 #[test]
 fn the_transaction_example_in_the_help_can_be_parsed() {
-    let example = TXN_HELP.split('\'').nth(1).unwrap();
+    let example = keys::TXN_HELP.split('\'').nth(1).unwrap();
     assert_eq!(crate::output::json::parse_txn(example).unwrap().compares.len(), 1);
 }
 
