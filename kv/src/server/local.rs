@@ -39,7 +39,7 @@ pub(crate) type Proposed = oneshot::Receiver<Result<Response, RequestError>>;
 pub(crate) struct Local {
     pub(crate) options: ServerOptions,
     pub(crate) clock: SharedClock,
-    pub(crate) created_at: Monotonic,
+    created_at: Monotonic,
     /// Reads the milliseconds since 1970. Only for what operators are told.
     pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The network for peers.
@@ -79,6 +79,8 @@ pub(crate) struct Attached {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) membership: watch::Receiver<Membership>,
     pub(crate) election_timeout: Duration,
+    /// When the node had opened its data.
+    pub(crate) started_at: Monotonic,
 }
 
 impl Attached {
@@ -163,6 +165,7 @@ impl Local {
             has_caught_up: AtomicBool::new(false),
             leaderless_term: AtomicU64::new(0),
             election_timeout,
+            started_at: self.clock.now(),
         };
         assert!(self.node.set(attached).is_ok(), "a server can have only one node");
         watches

@@ -199,20 +199,19 @@ fn clusters_that_were_restored_from_one_backup_refuse_the_tokens_of_each_other()
 #[ignore = "ci tier"]
 fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() {
     run(async {
-        let mut cluster = Cluster::start(3).await;
-        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        KvClient::new(cluster.channel(1)).put(put).await.unwrap();
+        let mut cluster = start(3).await;
         while let Some(node) = cluster.nodes.pop() {
             node.shutdown().await;
         }
         cluster.start_again(1).await;
-        cluster.certify_clients_as("alice");
-        sleep(&RealClock, Duration::from_secs(3)).await;
-
-        let mut kv = KvClient::new(cluster.channel(1));
-        let read = kv.range(pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() });
-        // That is etcdctl's timeout. A wait for the leader takes longer.
-        let found = timeout(&RealClock, Duration::from_secs(5), read).await;
-        assert_eq!(found.unwrap().unwrap().into_inner().count, 1);
+        let read_as = async |name| {
+            cluster.certify_clients_as(name);
+            let mut kv = KvClient::new(cluster.channel(1));
+            let read = kv.range(pb::RangeRequest { serializable: true, ..get("a") });
+            // A wait for the leader takes 7 s.
+            timeout(&RealClock, Duration::from_secs(6), read).await.unwrap()
+        };
+        read_as("alice").await.unwrap();
+        assert_eq!(error(read_as("stranger").await).1, "permission denied");
     });
 }

@@ -199,10 +199,15 @@ impl Service {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
-    /// Whether this member has known no leader since its start, a few election timeouts ago or more.
-    pub(super) fn has_started_without_leader(&self) -> bool {
-        let uptime = self.local.clock.now().since(self.local.created_at);
-        self.local.leader_changes.load(Ordering::Relaxed) == 0 && uptime >= LEADERLESS_MAX
+    /// Completes if this member has found no leader since its start, once [`LEADERLESS_MAX`] has passed.
+    pub(super) async fn until_started_alone(&self) {
+        if let Some(node) = self.local.node() {
+            self.local.clock.sleep_until(node.started_at + LEADERLESS_MAX).await;
+            if self.local.leader_changes.load(Ordering::Relaxed) == 0 {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Whether this member is a learner that neither the leader nor self-healing will promote.

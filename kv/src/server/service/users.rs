@@ -211,10 +211,14 @@ impl Api {
         match proof {
             Proof::None => Ok(Caller::Anonymous),
             Proof::Certificate(_) => {
-                // Without a majority, the wait would only delay the serializable reads that this member can still serve.
-                if !self.service.has_started_without_leader() || raft::mutant!("certificate-awaits-leader") {
+                // A member without a majority still serves serializable reads, by the users that it has. A stream of watches must wait,
+                // because it keeps its caller for life.
+                let may_stop_waiting = rule != Rule::Watches && !raft::mutant!("certificate-awaits-leader");
+                tokio::select! {
+                    biased;
                     // If this fails, every request that depends on the user fails, too.
-                    let _ = self.access().know_users().await;
+                    _ = self.access().know_users() => {}
+                    () = self.service.until_started_alone(), if may_stop_waiting => {}
                 }
                 if let Ok(caller) = check() {
                     return Ok(caller);
