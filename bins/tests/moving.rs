@@ -449,7 +449,7 @@ fn a_copy_whose_hashes_differ_confirms_no_read_on_any_member() {
 
     run(eventually("the hashes differ", || ready(status().contains("DIFFERED"))));
     for endpoint in &copy.endpoints {
-        let get = |mode| raftkv(&["get", "k", mode, "--timeout", "1", "--endpoints", endpoint], "");
+        let get = |mode| raftkv(&["get", "k", mode, "--timeout", "60", "--endpoints", endpoint], "");
         run(eventually("the member refuses", || ready(stderr(&get("--any")).contains("cannot confirm"))));
         assert_eq!(stdout(&get("--serializable")), "2\n");
     }

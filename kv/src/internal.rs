@@ -14,7 +14,7 @@ pub use crate::recovery::scratch::temporary_store_bytes;
 pub use crate::server::program::{Host, preflight, supervise};
 pub use crate::server::service::follow::{
     AskError, ProposeError, Recipient, ask_agent, compacts_automatically, expect_users_of_source,
-    propose_step, set_source_needs_login,
+    note_comparison, propose_step, set_source_needs_login,
 };
 pub use crate::server::service::health::{
     full_silent_members, has_node_stopped, health_reports, is_stranded, own_health, replacement_obstacle,

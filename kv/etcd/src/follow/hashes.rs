@@ -1,6 +1,5 @@
 //! Compares the history of this cluster with the source's, by the number that `HashKV` gives on each side.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv::command::Revision;
@@ -107,7 +106,7 @@ impl Follower {
         let revision = theirs.revision;
         let is_equal = own == u64::from(theirs.hash);
         self.notes().hashes = Some((revision, is_equal, self.clock.now()));
-        self.differs_from_source.store(!is_equal, Ordering::Relaxed);
+        kv::internal::note_comparison(&self.api, before.state.turn, is_equal);
         self.note_success(JOB);
         if is_equal {
             return Ok(());

@@ -35,7 +35,7 @@ impl Follower {
         let may_begin = move |view: &FollowView| leads(is_idle)(view).zip(Some(view.state.fence));
         let polls = move |view: &FollowView| leads(is_following)(view).zip(Some(view.state.turn));
         let may_be_orphan = move |view: &FollowView| leads(is_switching)(view).zip(Some(view.state.turn));
-        let needs_other_leader = |view: &FollowView| {
+        let depends_on_leader = |view: &FollowView| {
             let needs_source = !view.state.takes_writes() || mirrors(view) || view.revision <= 1;
             (view.leads.is_none() && needs_source).then_some(())
         };
@@ -63,7 +63,7 @@ impl Follower {
             Box::pin(self.job(upkeep::POLL, polls, || self.poll())),
             Box::pin(self.job(hashes::JOB, leads(is_linked), || self.compare())),
             Box::pin(self.job("hand over", leads(is_linked), || self.hand_over())),
-            Box::pin(self.job("take over", needs_other_leader, || self.check_leader())),
+            Box::pin(self.job("check leader", depends_on_leader, || self.check_leader())),
             Box::pin(self.job("mark", keeps_mark, || self.keep_mark_right())),
             Box::pin(self.job(old_source::JOB, watches_old_source, || self.watch_old_source())),
             Box::pin(self.job(mirror::JOB, leads(mirrors), || self.mirror())),

@@ -41,7 +41,7 @@ mod users;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -135,8 +135,6 @@ struct Follower {
     renewals: Mutex<leases::Renewals>,
     /// Set while the source has no mark, and no majority confirms that it should have one. Its leases are then left to expire.
     may_have_missed_return: AtomicBool,
-    /// Whether the hashes differed at the last comparison that this member knows of. Such a copy confirms no read.
-    differs_from_source: AtomicBool,
     /// Held while the source's leases are changed.
     granted: tokio::sync::Mutex<leases::Granted>,
     /// Held while a snapshot of the source is on the disk.
@@ -212,7 +210,6 @@ impl Follower {
             mirrored: watch::Sender::new(0),
             renewals: Mutex::default(),
             may_have_missed_return: AtomicBool::new(false),
-            differs_from_source: AtomicBool::new(false),
             granted: tokio::sync::Mutex::default(),
             snapshot_file: tokio::sync::Mutex::new(()),
             copying_users: tokio::sync::Mutex::new(()),
@@ -337,12 +334,6 @@ impl Agent for Follower {
 
     fn source_revision(self: Arc<Self>) -> BoxFuture<'static, Revision> {
         Box::pin(async move {
-            // The source was put back, or one side is damaged. Then the same revision does not mean the same keys.
-            while self.differs_from_source.load(Ordering::Relaxed)
-                && !raft::mutant!("differing-copy-confirms")
-            {
-                self.sleep(READ_PAUSE).await;
-            }
             loop {
                 match self.session().await {
                     Ok(session) if session.is_current => return session.revision,

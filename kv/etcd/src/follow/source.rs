@@ -205,7 +205,7 @@ impl Source {
         self.first_session(&|at| Box::pin(self.session_at(at, cluster))).await
     }
 
-    /// Calls `open` with the position of each endpoint, until it succeeds. Begins with the one that has answered last.
+    /// Calls `open` with the position of each endpoint, until it succeeds. Begins with the preferred one.
     pub(super) async fn first_session<'a>(
         &self,
         open: &(dyn Fn(usize) -> BoxFuture<'a, Result<Session, Problem>> + Sync),

@@ -1,6 +1,5 @@
 //! What a watch does not tell: when to begin, compactions, leases, and changes of users. Also finds a leader that reaches the source.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -164,9 +163,9 @@ impl Follower {
             self.sleep(SILENCE_MAX / 2).await;
             let answer = ask_agent(&self.api, Recipient::Leader, Message::Report.encode()).await;
             if let Ok(report) = &answer
-                && let Ok(FollowReport { hashes: Some(hashes), .. }) = FollowReport::decode(&report[..])
+                && let Ok(FollowReport { turn, hashes: Some(hashes), .. }) = FollowReport::decode(&report[..])
             {
-                self.differs_from_source.store(!hashes.equal, Ordering::Relaxed);
+                kv::internal::note_comparison(&self.api, turn, hashes.equal);
             }
             if let Err(idle @ AskError::NoAgent(_)) = answer {
                 tracing::warn!("taking the leadership, because {idle}");

@@ -163,6 +163,12 @@ pub fn set_source_needs_login(api: &Api, needs_login: bool) {
     }
 }
 
+/// Tells a member whether its cluster had the hash of its source in this turn. A copy that differs confirms no read: the source was put
+/// back, or one side is damaged, so the same revision does not mean the same keys.
+pub fn note_comparison(api: &Api, turn: u64, is_equal: bool) {
+    *api.service.differing_turn.lock().unwrap_or_else(PoisonError::into_inner) = (!is_equal).then_some(turn);
+}
+
 /// Whether the member behind `api` compacts the history by itself while it leads.
 #[must_use]
 pub fn compacts_automatically(api: &Api) -> bool {
@@ -550,7 +556,12 @@ impl Api {
             return Ok(());
         }
         let refusal = || ServerReason::refused(NOT_CURRENT);
-        let agent = self.service.agent().filter(|_| !state.is_closed()).ok_or_else(refusal)?;
+        let differing_turn = *self.service.differing_turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let differs = differing_turn == Some(state.turn) && !raft::mutant!("differing-copy-confirms");
+        if differs || state.is_closed() {
+            return Err(refusal());
+        }
+        let agent = self.service.agent().ok_or_else(refusal)?;
         let confirmed = Box::pin(async {
             // Its source may be a copy of this cluster, and would pass the question back.
             self.follow().until(|_| !self.service.awaits_source(node)).await;

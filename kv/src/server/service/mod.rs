@@ -126,6 +126,8 @@ pub(crate) struct Service {
     pub(crate) client: OnceLock<Client>,
     agent: OnceLock<Weak<dyn Agent>>,
     follower_health: OnceLock<health::FollowerHealth>,
+    /// The turn in which the hashes of this copy and its source differed at their last comparison, if they did.
+    differing_turn: std::sync::Mutex<Option<u64>>,
     /// When this member last saw a standby's fence.
     closed_at: std::sync::Mutex<Option<raft::clock::Monotonic>>,
 }
@@ -213,6 +215,7 @@ impl Service {
                 client: OnceLock::new(),
                 agent: OnceLock::new(),
                 follower_health: OnceLock::new(),
+                differing_turn: std::sync::Mutex::default(),
                 closed_at: std::sync::Mutex::default(),
             }
         })
