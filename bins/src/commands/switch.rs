@@ -42,13 +42,13 @@ pub(crate) async fn cut(args: &CutArgs, global: &GlobalArgs) -> Result<ExitCode,
         accept_loss: args.accept_differences,
         ..Default::default()
     };
-    switch(request, args.switch, global.clone()).await
+    switch(request, args.switch, global).await
 }
 
 pub(crate) async fn promote(args: &StandbyArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let request =
         SwitchRequest { action: Action::Promote.into(), accept_loss: args.accept_loss, ..Default::default() };
-    switch(request, args.switch, global.clone()).await
+    switch(request, args.switch, global).await
 }
 
 async fn ask_for_report(
@@ -148,40 +148,55 @@ async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Res
     }
 }
 
-/// The endpoints that are known to belong to one cluster, or all if none answers in time. Refuses those of two clusters.
-///
-/// With the endpoints of both sites, either could be promoted, and the outcome could be read at the other one.
-async fn endpoints_of_one_cluster(global: &GlobalArgs) -> Result<Vec<String>, Failure> {
+/// The endpoints that name their cluster within `timeout`. Refuses those of two clusters: either could be promoted, and the outcome could
+/// be read at the other one.
+async fn endpoints_of_one_cluster(global: &GlobalArgs, timeout: Duration) -> Result<Vec<String>, Failure> {
     let cluster_at = async |endpoint: &String| {
-        let mut client = ConditionClient::new(channel(global, endpoint, IDENTITY_TIMEOUT).ok()?);
+        let mut client = ConditionClient::new(channel(global, endpoint, timeout).ok()?);
         let cluster = client.report(ConditionRequest {}).await.ok()?.into_inner().cluster;
         (!cluster.is_empty()).then(|| (endpoint.clone(), cluster))
     };
     let answers = join_all(global.endpoints.iter().map(cluster_at)).await;
     let found: Vec<(String, String)> = answers.into_iter().flatten().collect();
-    let Some((first, cluster)) = found.first() else { return Ok(global.endpoints.clone()) };
+    let Some((first, cluster)) = found.first() else { return Ok(Vec::new()) };
     if let Some((other, _)) = found.iter().find(|(_, its_cluster)| its_cluster != cluster) {
         return Err(Failure::NotDone(format!(
             "{first} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
         )));
     }
-    let answering: Vec<String> = found.into_iter().map(|(endpoint, _)| endpoint).collect();
-    for silent in global.endpoints.iter().filter(|endpoint| !answering.contains(endpoint)) {
-        tracing::warn!("{silent} does not name its cluster, and is left out");
+    Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
+}
+
+/// Keeps the endpoints that are known to belong to one cluster. A member that hangs must not delay a failover, so most get little time.
+async fn with_one_cluster(given: &GlobalArgs) -> Result<GlobalArgs, Failure> {
+    for timeout in [IDENTITY_TIMEOUT, given.timeout] {
+        let endpoints = endpoints_of_one_cluster(given, timeout).await?;
+        if endpoints.is_empty() {
+            continue;
+        }
+        for silent in given.endpoints.iter().filter(|endpoint| !endpoints.contains(endpoint)) {
+            tracing::warn!("{silent} does not name its cluster, and is left out");
+        }
+        return Ok(GlobalArgs { endpoints, ..given.clone() });
     }
-    Ok(answering)
+    // The next request says why none answers.
+    Ok(given.clone())
 }
 
 async fn switch(
     mut request: SwitchRequest,
     args: SwitchArgs,
-    mut global: GlobalArgs,
+    given: &GlobalArgs,
 ) -> Result<ExitCode, Failure> {
-    global.endpoints = endpoints_of_one_cluster(&global).await?;
+    let mut global = with_one_cluster(given).await?;
     let (deadline, mut told) = (RealClock.now() + args.wait, Vec::new());
     loop {
         let (before, endpoint) = confirmed_report(&global).await?;
         if has_arrived(request.action(), &before) {
+            // The cluster that the operator means may only have been slow.
+            if global.endpoints != given.endpoints {
+                endpoints_of_one_cluster(given, given.timeout).await?;
+            }
             let lines =
                 vec![format!("there is nothing to do: the cluster at {endpoint} was in that state already")];
             return show(
@@ -239,15 +254,14 @@ async fn conclude(
     let after = loop {
         match confirmed_report(global).await {
             Ok((after, _)) if !is_switching(&after) => break after,
-            _ if RealClock.now() < deadline => sleep(&RealClock, PAUSE).await,
-            // The endpoints were fronts, and lead to etcd again.
-            _ if is_other_store(global).await => {
+            Err(_) if is_other_store(global).await => {
                 return Err(Failure::PartlyDone(
-                    "the endpoints lead to another store now, as the fronts do after the way back; run `raftkv status` with the members' \
-                     own addresses"
+                    "the endpoints lead to another store now, as the fronts do once `cut back` is done; check that with `raftkv status` \
+                     at the members' own addresses"
                         .to_owned(),
                 ));
             }
+            _ if RealClock.now() < deadline => sleep(&RealClock, PAUSE).await,
             _ if response.outcome() == Outcome::Done => {
                 return Err(Failure::PartlyDone(
                     "the switch is done, but no majority of the cluster answers any more".to_owned(),
