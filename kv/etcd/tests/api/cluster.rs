@@ -192,7 +192,14 @@ impl Cluster {
 
     /// Starts a member of three again.
     pub(crate) async fn start_again(&mut self, id: u64) {
-        self.nodes.push(start(&self.net, setup(&self.dir, id, 3, client)).await);
+        self.start_again_with(id, |_| {}).await;
+    }
+
+    /// The same with options that `change` has adjusted. By default, the member has lost its store.
+    pub(crate) async fn start_again_with(&mut self, id: u64, change: impl FnOnce(&mut NodeSetup)) {
+        let mut setup = setup(&self.dir, id, 3, client);
+        change(&mut setup);
+        self.nodes.push(start(&self.net, setup).await);
     }
 
     /// Starts a member that already has the record of the cluster.

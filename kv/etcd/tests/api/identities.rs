@@ -13,6 +13,7 @@ use kv::auth::{AuthSettings, TokenTtl};
 use kv::client::{ClientReason, Writer};
 use kv::command::AuthError;
 use kv::server::NodeSetup;
+use kv::store::{SledOptions, StoreKind};
 use kv::wire::ServerReason;
 use raft::clock::{RealClock, sleep, timeout};
 use raft::disk::{RealDisk, SharedDisk};
@@ -199,19 +200,19 @@ fn clusters_that_were_restored_from_one_backup_refuse_the_tokens_of_each_other()
 #[ignore = "ci tier"]
 fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() {
     run(async {
-        let mut cluster = start(3).await;
+        let keep_store =
+            |setup: &mut NodeSetup| setup.kv.store = StoreKind::Sled(SledOptions::new(&setup.kv.dir));
+        let mut cluster = with_users(Cluster::start_with(3, keep_store).await).await;
         while let Some(node) = cluster.nodes.pop() {
             node.shutdown().await;
         }
-        cluster.start_again(1).await;
+        cluster.start_again_with(1, keep_store).await;
         let read_as = async |name| {
             cluster.certify_clients_as(name);
-            let mut kv = KvClient::new(cluster.channel(1));
-            let read = kv.range(pb::RangeRequest { serializable: true, ..get("a") });
-            // A wait for the leader takes 7 s.
-            timeout(&RealClock, Duration::from_secs(6), read).await.unwrap()
+            KvClient::new(cluster.channel(1)).range(pb::RangeRequest { serializable: true, ..get("a") }).await
         };
-        read_as("alice").await.unwrap();
+        // A wait for the leader takes 7 s.
+        timeout(&RealClock, Duration::from_secs(6), read_as("alice")).await.unwrap().unwrap();
         assert_eq!(error(read_as("stranger").await).1, "permission denied");
     });
 }
