@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::{mpsc, watch};
 
@@ -98,6 +99,7 @@ pub(crate) struct Watched {
     pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) disk_health: SharedDiskHealth,
     pub(crate) is_stranded: watch::Sender<bool>,
+    pub(crate) is_leaving: Arc<AtomicBool>,
     pub(crate) election_hold: ElectionHold,
 }
 
@@ -127,7 +129,7 @@ impl<S: StateMachine> EventLoop<S> {
             window: WriteWindow::new(),
             peers,
             divergence,
-            removal: Removal::new(timeout_ticks),
+            removal: Removal::new(timeout_ticks, watched.is_leaving),
 
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),

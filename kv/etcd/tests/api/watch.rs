@@ -11,6 +11,7 @@ use futures_util::stream;
 use kv::command::KeyRange;
 use kv::watch::WatchRequest;
 use raft::clock::{Clock, RealClock, timeout};
+use raft::core::{Change, NodeId};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -383,6 +384,34 @@ fn a_stream_of_a_member_whose_node_has_stopped_sends_its_client_elsewhere() {
         assert_eq!(open.message().await.unwrap_err().message(), "etcdserver: server stopped");
         let again = async { watch().await?.message().await };
         assert_eq!(again.await.unwrap_err().message(), "etcdserver: server stopped");
+    });
+}
+
+#[test]
+#[ignore = "ci tier"]
+fn a_removed_member_sends_new_streams_elsewhere_before_it_stops() {
+    run(async {
+        // The third member runs for a long election timeout after its removal.
+        let cluster = Cluster::start_with(3, |setup| {
+            if setup.raft.core.id == NodeId(3) {
+                setup.raft.core.election_timeout_ticks *= 10;
+            }
+        });
+        let cluster = cluster.await;
+        let removed = cluster.nodes[2].raft();
+        KvClient::new(cluster.channel(3))
+            .put(pb::PutRequest { key: "k".into(), ..Default::default() })
+            .await
+            .unwrap();
+        let leader = removed.leadership().borrow().leader.unwrap();
+        let leader = cluster.nodes.iter().find(|node| node.raft().id() == leader).unwrap();
+        leader.raft().change_membership(vec![Change::Remove(NodeId(3))]).await.unwrap();
+        removed.leadership().wait_for(|now| now.leader.is_none()).await.unwrap();
+
+        let mut request = tonic::Request::new(stream::pending());
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        let refusal = WatchClient::new(cluster.channel(3)).watch(request).await.unwrap_err();
+        assert_eq!(refusal.message(), "etcdserver: server stopped");
     });
 }
 

@@ -94,11 +94,15 @@ pub fn is_stranded(api: &Api) -> bool {
     api.service.local.is_stranded()
 }
 
-/// Whether the node behind `api` has stopped, as after its removal. Its server may still run for a moment.
+/// Whether the node behind `api` has stopped, or is about to because it was removed. Its server still runs for a moment.
 #[must_use]
-pub fn has_node_stopped(api: &Api) -> bool {
+pub fn is_node_ending(api: &Api) -> bool {
+    let Some(node) = api.service.local.node() else { return false };
     // The node holds the sender.
-    api.service.local.node().is_some_and(|node| node.leadership.has_changed().is_err())
+    let has_stopped = node.leadership.has_changed().is_err() && !raft::mutant!("stopped-node-says-no-leader");
+    let is_leaving =
+        raft::internal::is_leaving(&node.raft) && !raft::mutant!("removed-member-says-no-leader");
+    has_stopped || is_leaving
 }
 
 /// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.

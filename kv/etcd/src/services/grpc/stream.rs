@@ -27,11 +27,9 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 
 /// The error for a client that [needs a leader](needs_leader), when this member has none.
 ///
-/// After a removal, the node stops a moment before the server. Its clients must go on at another member, which they do not after
-/// "no leader".
+/// A removed member loses its leader, although the others have one. Its clients must go on there, which they do not after "no leader".
 pub(crate) fn leaderless_error(api: &Api) -> Error {
-    let has_stopped = kv::internal::has_node_stopped(api) && !raft::mutant!("stopped-node-says-no-leader");
-    if has_stopped { Error::STOPPED } else { Error::NO_LEADER }
+    if kv::internal::is_node_ending(api) { Error::STOPPED } else { Error::NO_LEADER }
 }
 
 /// Ends `responses` with an error when the server stops or is stranded, and with `needs_leader` also when this member is cut off
