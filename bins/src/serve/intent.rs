@@ -183,7 +183,7 @@ fn expect_no_later_cluster(
     match newest.filter(|it| is_restore_outdated(named, origin(it))) {
         None => Ok(()),
         Some(Named { path, cluster, .. }) => Err(Failure::NotDone(format!(
-            "{} is not restored, because {} is from another cluster and may be newer. Name that file in --restore (in the Helm \
+            "{} is not restored, because {} may be newer, and is not known to be from the same cluster. Name that file in --restore (in the Helm \
              chart: restore). To go on without it, set --abandon {} (backups.abandon)",
             file.path.display(),
             path.display(),
