@@ -199,11 +199,11 @@ impl Service {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
-    /// Completes if this member has found no leader since its start, once [`LEADERLESS_MAX`] has passed.
-    pub(super) async fn until_started_alone(&self) {
+    /// Completes if this member has no leader, but not within [`LEADERLESS_MAX`] of its start.
+    pub(super) async fn until_alone(&self) {
         if let Some(node) = self.local.node() {
             self.local.clock.sleep_until(node.started_at + LEADERLESS_MAX).await;
-            if self.local.leader_changes.load(Ordering::Relaxed) == 0 {
+            if node.leadership.borrow().leader.is_none() {
                 return;
             }
         }

@@ -218,7 +218,7 @@ impl Api {
                     biased;
                     // If this fails, every request that depends on the user fails, too.
                     _ = self.access().know_users() => {}
-                    () = self.service.until_started_alone(), if may_stop_waiting => {}
+                    () = self.service.until_alone(), if may_stop_waiting => {}
                 }
                 if let Ok(caller) = check() {
                     return Ok(caller);
