@@ -203,6 +203,8 @@ fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() 
         let keep_store =
             |setup: &mut NodeSetup| setup.kv.store = StoreKind::Sled(SledOptions::new(&setup.kv.dir));
         let mut cluster = with_users(Cluster::start_with(3, keep_store).await).await;
+        // Member 1 has applied the users when it accepts a login.
+        authenticate(&cluster, 1, "alice", "alicepw").await.unwrap();
         while let Some(node) = cluster.nodes.pop() {
             node.shutdown().await;
         }

@@ -406,7 +406,12 @@ fn a_removed_member_sends_new_streams_elsewhere_before_it_stops() {
         let leader = removed.leadership().borrow().leader.unwrap();
         let leader = cluster.nodes.iter().find(|node| node.raft().id() == leader).unwrap();
         leader.raft().change_membership(vec![Change::Remove(NodeId(3))]).await.unwrap();
-        removed.leadership().wait_for(|now| now.leader.is_none()).await.unwrap();
+        let leaving = async {
+            while !raft::internal::is_leaving(removed) || removed.leadership().borrow().leader.is_some() {
+                raft::clock::sleep(&RealClock, Duration::from_millis(10)).await;
+            }
+        };
+        timeout(&RealClock, Duration::from_secs(60), leaving).await.unwrap();
 
         let mut request = tonic::Request::new(stream::pending());
         request.metadata_mut().insert("hasleader", "true".parse().unwrap());

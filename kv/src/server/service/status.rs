@@ -199,7 +199,7 @@ impl Service {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
-    /// Completes if this member has no leader, but not within [`LEADERLESS_MAX`] of its start.
+    /// Waits until [`LEADERLESS_MAX`] after the start. Completes then if this member has no leader, and otherwise never.
     pub(super) async fn until_alone(&self) {
         if let Some(node) = self.local.node() {
             self.local.clock.sleep_until(node.started_at + LEADERLESS_MAX).await;

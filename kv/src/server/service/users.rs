@@ -211,14 +211,17 @@ impl Api {
         match proof {
             Proof::None => Ok(Caller::Anonymous),
             Proof::Certificate(_) => {
-                // A member without a majority still serves serializable reads, by the users that it has. A stream of watches must wait,
-                // because it keeps its caller for life.
-                let may_stop_waiting = rule != Rule::Watches && !raft::mutant!("certificate-awaits-leader");
-                tokio::select! {
-                    biased;
-                    // If this fails, every request that depends on the user fails, too.
-                    _ = self.access().know_users() => {}
-                    () = self.service.until_alone(), if may_stop_waiting => {}
+                if rule == Rule::Watches {
+                    // A stream of watches keeps its caller for life.
+                    self.access().know_users().await?;
+                } else {
+                    // A member without a majority still serves serializable reads, by the users that it has. Every other request
+                    // checks its caller again by the newest users.
+                    tokio::select! {
+                        biased;
+                        _ = self.access().know_users() => {}
+                        () = self.service.until_alone(), if !raft::mutant!("certificate-awaits-leader") => {}
+                    }
                 }
                 if let Ok(caller) = check() {
                     return Ok(caller);
