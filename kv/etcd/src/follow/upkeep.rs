@@ -56,6 +56,8 @@ impl Session {
 impl Follower {
     /// An empty cluster follows its source. So does one whose standby has taken over from it.
     pub(super) async fn begin(&self) -> Result<(), Problem> {
+        // A difference from before a promotion says nothing about the next source.
+        self.notes().hashes.take_if(|(_, is_equal, _)| !*is_equal);
         loop {
             let view = self.view();
             if view.state.fence.is_none() && (view.state.phase != Phase::Own || view.revision > 1) {
