@@ -167,20 +167,24 @@ async fn endpoints_of_one_cluster(global: &GlobalArgs, timeout: Duration) -> Res
     Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
-/// Keeps the endpoints that are known to belong to one cluster. A member that hangs must not delay a failover, so most get little time.
+/// Keeps the endpoints that are known to belong to one cluster.
+///
+/// A member that hangs must not delay a failover, so each endpoint gets a second. If those that answer by then reach no majority, all get
+/// the whole timeout.
 async fn with_one_cluster(given: &GlobalArgs) -> Result<GlobalArgs, Failure> {
-    for timeout in [IDENTITY_TIMEOUT, given.timeout] {
-        let endpoints = endpoints_of_one_cluster(given, timeout).await?;
-        if endpoints.is_empty() {
-            continue;
-        }
-        for silent in given.endpoints.iter().filter(|endpoint| !endpoints.contains(endpoint)) {
-            tracing::warn!("{silent} does not name its cluster, and is left out");
-        }
-        return Ok(GlobalArgs { endpoints, ..given.clone() });
+    let mut global = given.clone();
+    global.endpoints = endpoints_of_one_cluster(given, IDENTITY_TIMEOUT).await?;
+    if global.endpoints != given.endpoints && confirmed_report(&global).await.is_err() {
+        global.endpoints = endpoints_of_one_cluster(given, given.timeout).await?;
     }
-    // The next request says why none answers.
-    Ok(given.clone())
+    if global.endpoints.is_empty() {
+        // The next request says why none answers.
+        return Ok(given.clone());
+    }
+    for silent in given.endpoints.iter().filter(|endpoint| !global.endpoints.contains(endpoint)) {
+        tracing::warn!("{silent} does not name its cluster, and is left out");
+    }
+    Ok(global)
 }
 
 async fn switch(
