@@ -17,7 +17,7 @@ pub use crate::server::service::follow::{
     note_comparison, propose_step, set_source_needs_login,
 };
 pub use crate::server::service::health::{
-    full_silent_members, health_reports, is_node_ending, is_stranded, own_health, replacement_obstacle,
+    does_node_run, full_silent_members, health_reports, is_stranded, own_health, replacement_obstacle,
     set_follower_health, until_stranded, why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};

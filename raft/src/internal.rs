@@ -13,8 +13,8 @@ pub use crate::machine::node::typed_node;
 pub use crate::node::disk_health::DiskHealth;
 pub use crate::node::election_hold::ElectionHold;
 pub use crate::node::handle::{
-    disk_health, is_leaving, is_own_address, is_ping_answered, join_requested, propose_compaction,
-    propose_rewriting, set_can_lead, set_unfit_to_lead, spare_space, stranded,
+    disk_health, is_own_address, is_ping_answered, join_requested, propose_compaction, propose_rewriting,
+    set_can_lead, set_unfit_to_lead, spare_space, stranded,
 };
 pub use crate::node::start::full_disk::start_when_space_allows;
 pub use crate::node::start::owner::is_foreign_store;

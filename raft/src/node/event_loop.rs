@@ -9,7 +9,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use tokio::sync::{mpsc, watch};
 
@@ -99,7 +98,6 @@ pub(crate) struct Watched {
     pub(crate) intact_states: Arc<IntactStates>,
     pub(crate) disk_health: SharedDiskHealth,
     pub(crate) is_stranded: watch::Sender<bool>,
-    pub(crate) is_leaving: Arc<AtomicBool>,
     pub(crate) election_hold: ElectionHold,
 }
 
@@ -129,7 +127,7 @@ impl<S: StateMachine> EventLoop<S> {
             window: WriteWindow::new(),
             peers,
             divergence,
-            removal: Removal::new(timeout_ticks, watched.is_leaving),
+            removal: Removal::new(timeout_ticks),
 
             recorder: Recorder::new(watched.journal, &options, clock.now()),
             unfinished: VecDeque::new(),

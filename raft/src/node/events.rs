@@ -120,6 +120,7 @@ impl<S: StateMachine> EventLoop<S> {
         if !is_removed || (self.raft.role() == RoleName::Leader && !self.removal.was_told()) {
             return;
         }
+        self.lag.removed();
         if self.removal.tick() {
             tracing::warn!(id = %self.options.core.id, "this node was removed from the cluster and will stop");
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -108,7 +107,6 @@ pub(crate) struct HandleContext {
     pub(crate) spare_space: SpareSpace,
     pub(crate) disk_health: SharedDiskHealth,
     pub(crate) is_stranded: watch::Sender<bool>,
-    pub(crate) is_leaving: Arc<AtomicBool>,
     /// The members' addresses from this node's own options.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
@@ -186,13 +184,7 @@ pub fn disk_health<R>(node: &RaftHandle<R>) -> DiskHealth {
     node.context.disk_health.get()
 }
 
-/// Whether a node knows that it was removed. It stops about an election timeout later.
-#[must_use]
-pub fn is_leaving<R>(node: &RaftHandle<R>) -> bool {
-    node.context.is_leaving.load(Ordering::Relaxed)
-}
-
-/// Tells whether a node is *stranded*: its state has been behind for some election timeouts, while another member leads. Its clients
+/// Tells whether a node is *stranded*: its state has been behind for some election timeouts, while another member leads, or it was removed. Its clients
 /// should then go to another member.
 #[must_use]
 pub fn stranded<R>(node: &RaftHandle<R>) -> watch::Receiver<bool> {

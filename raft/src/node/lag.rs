@@ -8,7 +8,7 @@
 //! - Its log does not grow, although a read has shown that it lacks committed entries. The leader may be unable to write a snapshot.
 //!
 //! A short lag only delays requests. After a long one, the node is *stranded*: it still hears the leader, so its clients would
-//! wait without any error, and their watches would be silent.
+//! wait without any error, and their watches would be silent. A node that was removed is stranded too, until it stops.
 
 use tokio::sync::watch;
 
@@ -37,6 +37,7 @@ pub(super) struct LagMonitor {
     transfer_ticks_left: u32,
     outrun_ticks: u32,
     behind_ticks: u32,
+    is_removed: bool,
     is_stranded: watch::Sender<bool>,
 }
 
@@ -50,6 +51,7 @@ impl LagMonitor {
             transfer_ticks_left: 0,
             outrun_ticks: 0,
             behind_ticks: 0,
+            is_removed: false,
             is_stranded,
         }
     }
@@ -75,6 +77,11 @@ impl LagMonitor {
     /// The core knows from now on whether the state is behind.
     pub(super) const fn snapshot_arrived(&mut self) {
         self.transfer_ticks_left = 0;
+    }
+
+    /// The node was removed, and will get no more entries.
+    pub(super) const fn removed(&mut self) {
+        self.is_removed = true;
     }
 
     pub(super) fn is_outrun(&self) -> bool {
@@ -108,11 +115,13 @@ impl LagMonitor {
         // Unless another member leads, the clients may have no better one to go to. A node stays stranded during an election.
         let was_stranded = *self.is_stranded.borrow();
         let has_others = follows || (was_stranded && raft.leader().is_none());
-        let is_stranded = has_others && self.behind_ticks >= STRANDED_TIMEOUTS * self.timeout_ticks;
+        let stays_behind = has_others && self.behind_ticks >= STRANDED_TIMEOUTS * self.timeout_ticks;
+        let is_stranded =
+            stays_behind || (self.is_removed && !crate::mutant!("removed-member-keeps-clients"));
         if is_stranded == was_stranded {
             return;
         }
-        if is_stranded {
+        if stays_behind {
             crate::sometimes!("node/stranded");
             tracing::warn!(
                 "this member is behind the cluster, and sends its clients away until it has caught up"

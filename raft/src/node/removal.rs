@@ -5,9 +5,6 @@
 //! applied, so that it still knows of its removal at the next start. If it was only told, it will be told again, and
 //! acknowledges nothing more.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
 /// The progress of this node's removal.
 pub(super) struct Removal {
     /// Another member told this node before it had applied its removal.
@@ -15,13 +12,11 @@ pub(super) struct Removal {
     /// Ticks until the node stops.
     ticks_left: Option<u32>,
     ticks_max: u32,
-    /// Tells the handles that the node counts down to its stop.
-    is_leaving: Arc<AtomicBool>,
 }
 
 impl Removal {
-    pub(super) fn new(election_timeout_ticks: u32, is_leaving: Arc<AtomicBool>) -> Self {
-        Self { was_told: false, ticks_left: None, ticks_max: election_timeout_ticks, is_leaving }
+    pub(super) fn new(election_timeout_ticks: u32) -> Self {
+        Self { was_told: false, ticks_left: None, ticks_max: election_timeout_ticks }
     }
 
     /// Another member says that this node was removed. Returns whether that is new.
@@ -35,7 +30,6 @@ impl Removal {
 
     /// Counts a tick after the removal. Returns whether it was the first.
     pub(super) fn tick(&mut self) -> bool {
-        self.is_leaving.store(true, Ordering::Relaxed);
         let is_first = self.ticks_left.is_none();
         self.ticks_left = Some(self.ticks_left.map_or(self.ticks_max, |left| left.saturating_sub(1)));
         is_first

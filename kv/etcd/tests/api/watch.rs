@@ -381,42 +381,36 @@ fn a_stream_of_a_member_whose_node_has_stopped_sends_its_client_elsewhere() {
         let mut open = watch().await.unwrap();
         // As after a removal, the server outlives the node.
         cluster.nodes[0].raft().shutdown().await;
-        assert_eq!(open.message().await.unwrap_err().message(), "etcdserver: server stopped");
+        assert_eq!(open.message().await.unwrap_err().message(), "etcdserver: leader changed");
         let again = async { watch().await?.message().await };
-        assert_eq!(again.await.unwrap_err().message(), "etcdserver: server stopped");
+        assert_eq!(again.await.unwrap_err().message(), "etcdserver: leader changed");
     });
 }
 
+// It runs for another election timeout, in which a short lease would expire.
 #[test]
 #[ignore = "ci tier"]
-fn a_removed_member_sends_new_streams_elsewhere_before_it_stops() {
+fn a_removed_member_sends_its_clients_elsewhere_before_it_stops() {
     run(async {
-        // The third member runs for a long election timeout after its removal.
+        // The third member does not stand for election, and runs for long after its removal.
         let cluster = Cluster::start_with(3, |setup| {
             if setup.raft.core.id == NodeId(3) {
-                setup.raft.core.election_timeout_ticks *= 10;
+                setup.raft.core.election_timeout_ticks *= 30;
             }
         });
         let cluster = cluster.await;
-        let removed = cluster.nodes[2].raft();
+        let mut open =
+            WatchClient::new(cluster.channel(3)).watch(stream::pending()).await.unwrap().into_inner();
         KvClient::new(cluster.channel(3))
             .put(pb::PutRequest { key: "k".into(), ..Default::default() })
             .await
             .unwrap();
-        let leader = removed.leadership().borrow().leader.unwrap();
+        let leader = cluster.nodes[2].raft().leadership().borrow().leader.unwrap();
         let leader = cluster.nodes.iter().find(|node| node.raft().id() == leader).unwrap();
         leader.raft().change_membership(vec![Change::Remove(NodeId(3))]).await.unwrap();
-        let leaving = async {
-            while !raft::internal::is_leaving(removed) || removed.leadership().borrow().leader.is_some() {
-                raft::clock::sleep(&RealClock, Duration::from_millis(10)).await;
-            }
-        };
-        timeout(&RealClock, Duration::from_secs(60), leaving).await.unwrap();
 
-        let mut request = tonic::Request::new(stream::pending());
-        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
-        let refusal = WatchClient::new(cluster.channel(3)).watch(request).await.unwrap_err();
-        assert_eq!(refusal.message(), "etcdserver: server stopped");
+        let ended = timeout(&RealClock, Duration::from_secs(15), open.message()).await.unwrap();
+        assert_eq!(ended.unwrap_err().message(), "etcdserver: leader changed");
     });
 }
 

@@ -94,15 +94,11 @@ pub fn is_stranded(api: &Api) -> bool {
     api.service.local.is_stranded()
 }
 
-/// Whether the node behind `api` has stopped, or is about to because it was removed. Its server still runs for a moment.
+/// Whether the node behind `api` runs. Its server begins earlier, as while it waits to be added, and ends a moment later.
 #[must_use]
-pub fn is_node_ending(api: &Api) -> bool {
-    let Some(node) = api.service.local.node() else { return false };
+pub fn does_node_run(api: &Api) -> bool {
     // The node holds the sender.
-    let has_stopped = node.leadership.has_changed().is_err() && !raft::mutant!("stopped-node-says-no-leader");
-    let is_leaving =
-        raft::internal::is_leaving(&node.raft) && !raft::mutant!("removed-member-says-no-leader");
-    has_stopped || is_leaving
+    api.service.local.node().is_some_and(|node| node.leadership.has_changed().is_ok())
 }
 
 /// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.

@@ -259,7 +259,6 @@ fn run<S: StateMachine>(
         intact_states: Arc::default(),
         disk_health: Default::default(),
         is_stranded: watch::Sender::new(false),
-        is_leaving: Arc::default(),
         clock: Arc::clone(&environment.clock),
         net: Arc::clone(&environment.net),
         options: options.peer.clone(),
@@ -292,7 +291,6 @@ fn run<S: StateMachine>(
         intact_states: Arc::clone(&context.intact_states),
         disk_health: context.disk_health.clone(),
         is_stranded: context.is_stranded.clone(),
-        is_leaving: Arc::clone(&context.is_leaving),
         election_hold,
     };
     let reached = Peers::new(transport, options.addresses(), options.observer.clone());

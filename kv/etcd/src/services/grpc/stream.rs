@@ -27,9 +27,15 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 
 /// The error for a client that [needs a leader](needs_leader), when this member has none.
 ///
-/// A removed member loses its leader, although the others have one. Its clients must go on there, which they do not after "no leader".
+/// etcd's clients give up a watch after "no leader". A member that is not yet or no longer a part of the cluster cannot know that, so it
+/// sends them to another one.
 pub(crate) fn leaderless_error(api: &Api) -> Error {
-    if kv::internal::is_node_ending(api) { Error::STOPPED } else { Error::NO_LEADER }
+    let takes_part = kv::internal::does_node_run(api) && !kv::internal::is_stranded(api);
+    if takes_part || raft::mutant!("stopped-node-says-no-leader") {
+        Error::NO_LEADER
+    } else {
+        Error::LEADER_CHANGED
+    }
 }
 
 /// Ends `responses` with an error when the server stops or is stranded, and with `needs_leader` also when this member is cut off
