@@ -199,15 +199,12 @@ impl Service {
         MemberRole::of(self.local.options.id, &self.local.node()?.membership.borrow().configuration)
     }
 
-    /// Waits until [`LEADERLESS_MAX`] after the start. Completes then if this member has no leader, and otherwise never.
+    /// Completes when this member has no leader, but not within [`LEADERLESS_MAX`] of its start.
     pub(super) async fn until_alone(&self) {
-        if let Some(node) = self.local.node() {
-            self.local.clock.sleep_until(node.started_at + LEADERLESS_MAX).await;
-            if node.leadership.borrow().leader.is_none() {
-                return;
-            }
-        }
-        std::future::pending().await
+        let Some(node) = self.local.node() else { return std::future::pending().await };
+        self.local.clock.sleep_until(node.started_at + LEADERLESS_MAX).await;
+        // It fails if the node has stopped, which has no leader either.
+        let _ = node.leadership.clone().wait_for(|now| now.leader.is_none()).await;
     }
 
     /// Whether this member is a learner that neither the leader nor self-healing will promote.
