@@ -63,7 +63,7 @@ async fn ask_for_report(
             "{endpoint} is not raftkv 0.3.0 or later; give --endpoints the members' own addresses, not those of their fronts"
         ))),
         Err(status) => Err(Failure::NotDone(format!(
-            "no majority of the cluster answers ({endpoint}: {})",
+            "no majority of the cluster answers ({endpoint}: {}); `raftkv status` says why, also if the flags for TLS are wrong",
             status.message()
         ))),
     }
@@ -183,6 +183,10 @@ async fn with_one_cluster(given: &GlobalArgs) -> Result<GlobalArgs, Failure> {
     }
     for silent in given.endpoints.iter().filter(|endpoint| !global.endpoints.contains(endpoint)) {
         tracing::warn!("{silent} does not name its cluster, and is left out");
+    }
+    if global.endpoints != given.endpoints {
+        // The token may be from an endpoint that is left out, such as a front that leads to etcd.
+        global.token = log_in(&global).await?;
     }
     Ok(global)
 }
