@@ -277,7 +277,7 @@ async fn conclude(
             }
             _ => {
                 return Err(Failure::PartlyDone(format!(
-                    "{why}. No majority of the cluster answers, so clients may be held; start its members, and `raftkv status` \
+                    "{why}. No majority of the cluster answers at the endpoints in use, so clients may be held; start any stopped members, and `raftkv status` \
                      says which side takes writes"
                 )));
             }
