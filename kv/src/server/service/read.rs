@@ -346,13 +346,12 @@ impl Api {
             now.leader.is_none().then_some(now.term.0)
         };
         if leaderless() != Some(node.leaderless_term.load(Ordering::Relaxed)) {
-            // A member that has not caught up counts from its start. Otherwise a client with a short timeout would never get an answer.
+            // A member that has just started may not know the users yet, so it waits for as long as a request may take.
             let knows_users = node.has_caught_up.load(Ordering::Relaxed);
             tokio::select! {
                 biased;
                 confirmed = confirmed => if confirmed.is_ok() || leaderless().is_none() { return confirmed },
                 () = self.monitor().without_leader(), if knows_users => {}
-                () = self.service.until_alone(), if !knows_users => {}
             }
         }
         // The next request need not wait.
