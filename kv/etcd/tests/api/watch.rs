@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use etcd::proto::etcdserverpb::kv_client::KvClient;
+use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use etcd::proto::etcdserverpb::watch_client::WatchClient;
 use etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use etcd::proto::etcdserverpb::{self as pb};
@@ -387,7 +388,7 @@ fn a_stream_of_a_member_whose_node_has_stopped_sends_its_client_elsewhere() {
     });
 }
 
-// It runs for another election timeout, in which a short lease would expire.
+// A removed member runs for another election timeout, in which a short lease would expire.
 #[test]
 #[ignore = "ci tier"]
 fn a_removed_member_sends_its_clients_elsewhere_before_it_stops() {
@@ -411,6 +412,22 @@ fn a_removed_member_sends_its_clients_elsewhere_before_it_stops() {
 
         let ended = timeout(&RealClock, Duration::from_secs(15), open.message()).await.unwrap();
         assert_eq!(ended.unwrap_err().message(), "etcdserver: leader changed");
+
+        // It must not take the loss of its leader for a lost majority, and hand out its old state.
+        let mut leadership = cluster.nodes[2].raft().leadership();
+        timeout(&RealClock, Duration::from_secs(60), leadership.wait_for(|now| now.leader.is_none()))
+            .await
+            .unwrap()
+            .unwrap();
+        let backup = async {
+            MaintenanceClient::new(cluster.channel(3))
+                .snapshot(pb::SnapshotRequest {})
+                .await?
+                .into_inner()
+                .message()
+                .await
+        };
+        backup.await.unwrap_err();
     });
 }
 

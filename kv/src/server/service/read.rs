@@ -354,6 +354,10 @@ impl Api {
                 () = self.monitor().without_leader(), if knows_users => {}
             }
         }
+        // A removed member has no leader either, but its cluster goes on with newer data and users.
+        if self.service.local.is_stranded() && !raft::mutant!("removed-member-saves-backup") {
+            return Err(self.service.local.error(node.behind()));
+        }
         // The next request need not wait.
         if let Some(term) = leaderless() {
             node.leaderless_term.store(term, Ordering::Relaxed);

@@ -215,8 +215,8 @@ impl Api {
                     // A stream of watches keeps its caller for life.
                     self.access().know_users().await?;
                 } else {
-                    // A member without a majority still serves serializable reads, by the users that it has. Every other request
-                    // checks its caller again by the newest users.
+                    // A member without a majority still serves serializable reads, by the users that it has. A write or a
+                    // linearizable read checks its caller again.
                     tokio::select! {
                         biased;
                         _ = self.access().know_users() => {}

@@ -27,8 +27,8 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 
 /// The error for a client that [needs a leader](needs_leader), when this member has none.
 ///
-/// etcd's clients give up a watch after "no leader". A member that is not yet or no longer a part of the cluster cannot know that, so it
-/// sends them to another one.
+/// etcd's clients give up a watch after "no leader". A member that starts, lags or was removed cannot know whether the others have a
+/// leader, so it sends its clients there.
 pub(crate) fn leaderless_error(api: &Api) -> Error {
     let takes_part = kv::internal::does_node_run(api) && !kv::internal::is_stranded(api);
     if takes_part || raft::mutant!("stopped-node-says-no-leader") {
