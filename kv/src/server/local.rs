@@ -44,6 +44,8 @@ pub(crate) struct Local {
     pub(crate) wall_clock: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The network for peers.
     pub(crate) net: SharedNet,
+    /// Whether the node began without data, to be added to a cluster.
+    pub(crate) is_joiner: OnceLock<bool>,
     /// The members in the options of the node.
     pub(crate) listed: OnceLock<BTreeMap<NodeId, Member>>,
     /// The free disk space below which writes are refused.
@@ -134,6 +136,7 @@ impl Local {
             created_at: environment.clock.now(),
             wall_clock: OnceLock::new(),
             net: Arc::clone(&environment.net),
+            is_joiner: OnceLock::new(),
             listed: OnceLock::new(),
             free_low_bytes: OnceLock::new(),
             snapshots: OnceLock::new(),

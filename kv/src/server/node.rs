@@ -112,12 +112,13 @@ impl Node {
         server.peers = options.addresses();
         let own = options.members.get(&server.id).filter(|_| !options.overrides).map(Contact::of);
 
-        let is_founder = check_data_dir(&environment.disk, &options, &kv, supported)?;
+        let beginning = check_data_dir(&environment.disk, &options, &kv, supported)?;
         let address = server.listen.clone();
         let server = Server::listen(server, &environment)
             .await
             .map_err(|source| NodeError::Listen { address, source })?;
         server.service.voter_target.get_or_init(|| Arc::clone(&voter_target));
+        server.service.local.is_joiner.get_or_init(|| beginning == Beginning::Joins);
         server.service.local.listed.get_or_init(|| options.members.clone());
         server.service.local.free_low_bytes.get_or_init(|| options.space.low_bytes);
         options.observer = Some(server.service.usage.pipeline.observer(options.observer.take()));
@@ -161,7 +162,7 @@ impl Node {
                 () = repairs.then(|()| std::future::pending()) => {}
             }
         });
-        if is_founder {
+        if beginning == Beginning::Founds {
             raft::internal::spawn(upgrade::begin_at_newest(Arc::clone(&server.service)));
         }
         Ok(Self { raft, reader, watches, lost_store, server })
@@ -321,15 +322,25 @@ fn had_joined(machine: &KvStateMachine, identity: &Identity) -> bool {
         || machine.applied().configuration.is_some_and(|applied| rights_gate::has_joined(&applied, id))
 }
 
-/// Refuses a data directory that a newer release wrote, before any file changes. Returns whether the node is about to form a new
-/// cluster from nothing. A restored or recovered state has its version already, and a recovery must not close the way back.
+/// How a node comes by its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Beginning {
+    /// It forms a new cluster from nothing.
+    Founds,
+    /// It has no log, and waits to be added.
+    Joins,
+    /// It has a log, or a restored or recovered state. That has its version already, and a recovery must not close the way back.
+    Continues,
+}
+
+/// Refuses a data directory that a newer release wrote, before any file changes.
 /// This blocks for a few small reads, while nothing else of the node runs.
 fn check_data_dir(
     disk: &SharedDisk,
     options: &NodeOptions,
     kv: &KvOptions,
     supported: ClusterVersion,
-) -> Result<bool, StartError> {
+) -> Result<Beginning, StartError> {
     let dir = &options.data_dir;
     for snapshots in [dir.join(datadir::SNAPSHOTS), restore_dir(dir)] {
         check_formats(disk, &kv.dir, &snapshots, supported)
@@ -339,5 +350,13 @@ fn check_data_dir(
     let has_log = has_log.map_err(|source| StartError::DataDir { path: dir.clone(), source })?;
     // The start reports a directory that cannot be listed.
     let has_state = snapshot::files(disk, &restore_dir(dir)).is_ok_and(|files| !files.is_empty());
-    Ok(!options.join && !has_log && (!has_state || raft::mutant!("recover-raises-version")))
+    Ok(if has_log {
+        Beginning::Continues
+    } else if options.join {
+        Beginning::Joins
+    } else if has_state && !raft::mutant!("recover-raises-version") {
+        Beginning::Continues
+    } else {
+        Beginning::Founds
+    })
 }

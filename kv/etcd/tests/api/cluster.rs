@@ -230,6 +230,22 @@ impl Cluster {
         answer
     }
 
+    /// Makes a request at a second node, which waits to be added to the only member.
+    pub(crate) async fn request_at_joiner<F: Future>(&self, request: impl FnOnce(Channel) -> F) -> F::Output {
+        let mut setup = setup(&self.dir, 2, 2, client);
+        setup.raft.join = true;
+        let requesting = async {
+            while self.net.address("client2").is_none() {
+                tokio::task::yield_now().await;
+            }
+            request(self.channel(2)).await
+        };
+        tokio::select! {
+            _ = Box::pin(start(&self.net, setup)) => panic!("nobody has added the node"),
+            answer = requesting => answer,
+        }
+    }
+
     /// The address of a member for clients.
     pub(crate) fn address(&self, id: usize) -> String {
         self.net.address(&format!("client{id}")).unwrap()

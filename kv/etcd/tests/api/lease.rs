@@ -1,11 +1,29 @@
 //! Leases over gRPC.
 
+use std::time::Duration;
+
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
 use etcd::proto::etcdserverpb::lease_client::LeaseClient;
+use raft::clock::{RealClock, timeout};
 use tonic::Code;
 
 use super::cluster::{Cluster, run};
+
+#[test]
+fn a_node_that_waits_to_be_added_sends_renewals_elsewhere() {
+    run(async {
+        let renew = async |channel| {
+            let requests = futures_util::stream::iter([pb::LeaseKeepAliveRequest { id: 1 }]);
+            LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner().message().await
+        };
+        let cluster = Cluster::start(1).await;
+        // Any other start sends its clients away only after 5 s.
+        let renewed =
+            cluster.request_at_joiner(|channel| timeout(&RealClock, Duration::from_secs(4), renew(channel)));
+        assert_eq!(renewed.await.unwrap().unwrap_err().message(), "etcdserver: leader changed");
+    });
+}
 
 #[test]
 fn later_leases_have_greater_ids() {

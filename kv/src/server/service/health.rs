@@ -102,12 +102,15 @@ pub fn does_node_run(api: &Api) -> bool {
 }
 
 /// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.
+///
+/// It completes at once while the member waits to be added. That can take long, and a short lease would expire meanwhile.
 pub async fn until_stranded(api: &Api) {
     let local = &api.service.local;
+    let is_joiner = local.is_joiner.get() == Some(&true) && !raft::mutant!("joiner-holds-renewals");
     let node = loop {
         match local.node() {
             Some(node) => break node,
-            None if local.is_stranded() => return,
+            None if is_joiner || local.is_stranded() => return,
             None => clock::sleep(&*local.clock, START_PAUSE).await,
         }
     };
