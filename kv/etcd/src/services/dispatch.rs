@@ -10,9 +10,9 @@ use http_body_util::Full;
 use kv::command::Caller;
 use kv::server::memory::{Charge, Pool};
 use kv::server::{Api, ConnectionQuota};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
+use tonic::{Code, Status};
 
 use super::access;
 use super::auth::Auth;
@@ -155,7 +155,13 @@ async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Opt
     }
     let api = tokio::select! {
         biased;
-        allowed = access::admit(api, request) => allowed?,
+        allowed = access::admit(api, request) => match allowed {
+            // The check of the caller has found no leader, and the member may have learned of its removal meanwhile.
+            Err(status) if needs_leader && status.code() == Code::Unavailable && kv::internal::is_stranded(api) => {
+                return Err(Error::LEADER_CHANGED.into());
+            }
+            allowed => allowed?,
+        },
         () = monitor.without_leader(), if needs_leader => return Err(stream::leaderless_error(api).into()),
     };
     let room = match traffic {
