@@ -213,7 +213,9 @@ impl Backups {
             return Ok(PAUSE_MIN);
         }
         if *raft::internal::stranded(raft).borrow() {
-            return Err(failed("this member is behind the cluster; `raftkv status` says why"));
+            return Err(failed(
+                "this member is behind the cluster, or was removed; `raftkv status` says why",
+            ));
         }
         let Some(_lock) = self.on_worker(folder, Folder::lock).await? else {
             *locked_since = Some(since);

@@ -214,7 +214,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
     if differs || is_held {
         lines.push(format!(
             "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. If the files are \
-             a copy of a member that runs there, change no member. In other cases, start this member with self-healing, or else remove it \
+             a copy of a member that runs there, change no member. If that side is a promoted standby, change no member there either, and \
+             start this site empty with --source. In other cases, start this member with self-healing, or else remove it \
              there if it is still listed, and add a new one."
         ));
     }

@@ -347,11 +347,11 @@ impl Api {
         };
         if leaderless() != Some(node.leaderless_term.load(Ordering::Relaxed)) {
             // A member that has just started may not know the users yet, so it waits for as long as a request may take.
-            let knows_users = node.has_caught_up.load(Ordering::Relaxed);
+            let has_caught_up = node.has_caught_up.load(Ordering::Relaxed);
             tokio::select! {
                 biased;
                 confirmed = confirmed => if confirmed.is_ok() || leaderless().is_none() { return confirmed },
-                () = self.monitor().without_leader(), if knows_users => {}
+                () = self.monitor().without_leader(), if has_caught_up => {}
             }
         }
         // A removed member has no leader either, but its cluster goes on with newer data and users.
