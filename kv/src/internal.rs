@@ -18,7 +18,7 @@ pub use crate::server::service::follow::{
 };
 pub use crate::server::service::health::{
     does_node_run, full_silent_members, health_reports, is_stranded, own_health, replacement_obstacle,
-    set_follower_health, until_stranded, why_no_promotion,
+    set_follower_health, until_stranded, waits_to_be_added, why_no_promotion,
 };
 use crate::server::{Watch, WatchEnd};
 use crate::state_machine::KvReader;

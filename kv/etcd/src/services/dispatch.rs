@@ -143,6 +143,13 @@ async fn admit_and_dispatch(
 
 /// Waits until a call may begin. Returns the store as its caller sees it, and the room for its answer.
 async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Option<Charge>), Status> {
+    // Other calls wait for the start. But this one can take long, and a short lease would expire meanwhile.
+    if kv::internal::waits_to_be_added(api)
+        && request.uri.path().ends_with("/LeaseKeepAlive")
+        && !raft::mutant!("joiner-holds-renewals")
+    {
+        return Err(Error::LEADER_CHANGED.into());
+    }
     let (needs_leader, monitor) = (stream::needs_leader(&request.headers), api.monitor());
     if needs_leader && monitor.member_state().leader.is_none() {
         // After "no leader", a client would give up its watch, although the other members may have one.

@@ -101,16 +101,20 @@ pub fn does_node_run(api: &Api) -> bool {
     api.service.local.node().is_some_and(|node| node.leadership.has_changed().is_ok())
 }
 
+/// Whether the node behind `api` has no data, and waits to be added to a cluster.
+#[must_use]
+pub fn waits_to_be_added(api: &Api) -> bool {
+    let local = &api.service.local;
+    local.node().is_none() && local.is_joiner.get() == Some(&true)
+}
+
 /// Completes when [`is_stranded`] holds. Whatever waits for the member's next change must then end.
-///
-/// It completes at once while the member waits to be added. That can take long, and a short lease would expire meanwhile.
 pub async fn until_stranded(api: &Api) {
     let local = &api.service.local;
-    let is_joiner = local.is_joiner.get() == Some(&true) && !raft::mutant!("joiner-holds-renewals");
     let node = loop {
         match local.node() {
             Some(node) => break node,
-            None if is_joiner || local.is_stranded() => return,
+            None if local.is_stranded() => return,
             None => clock::sleep(&*local.clock, START_PAUSE).await,
         }
     };
