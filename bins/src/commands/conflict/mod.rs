@@ -213,10 +213,10 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
     let mut lines = vec![format!("Nothing was changed. {finding}. Leases and users are not compared.")];
     if differs || is_held {
         lines.push(format!(
-            "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. If the files are \
-             a copy of a member that runs there, change no member. If that side is a promoted standby, change no member there either, and \
-             start this site empty with --source. In other cases, start this member with self-healing, or else remove it \
-             there if it is still listed, and add a new one."
+            "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. Then:\n\
+             - If the files are a copy of a member that still runs, change no member.\n\
+             - If the other side is a promoted standby, change none of its members. Start this site empty, with --source.\n\
+             - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed, and add a new one."
         ));
     }
     if differs {

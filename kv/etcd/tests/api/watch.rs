@@ -415,10 +415,8 @@ fn a_removed_member_sends_its_clients_elsewhere_before_it_stops() {
 
         // It must not take the loss of its leader for a lost majority, and hand out its old state.
         let mut leadership = cluster.nodes[2].raft().leadership();
-        timeout(&RealClock, Duration::from_secs(60), leadership.wait_for(|now| now.leader.is_none()))
-            .await
-            .unwrap()
-            .unwrap();
+        // It fails if the node has stopped first, and then it must refuse too.
+        let _ = leadership.wait_for(|now| now.leader.is_none()).await;
         let backup = async {
             MaintenanceClient::new(cluster.channel(3))
                 .snapshot(pb::SnapshotRequest {})

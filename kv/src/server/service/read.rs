@@ -354,7 +354,7 @@ impl Api {
                 () = self.monitor().without_leader(), if has_caught_up => {}
             }
         }
-        // A removed member has no leader either, but its cluster goes on with newer data and users.
+        // A member that was removed or lags may have no leader either, but its cluster has newer data and users.
         if self.service.local.is_stranded() && !raft::mutant!("removed-member-saves-backup") {
             return Err(self.service.local.error(node.behind()));
         }

@@ -80,8 +80,8 @@ pub(super) enum Obstacle {
     WayBackChanged,
     #[error(
         "a switch needs every member, but member {id} is not ready: {problem}. If it is gone for good, make sure that its \
-         process stays stopped, run `raftkv member remove {id}`, and repeat this command. Before a cut, and only then, also remove a \
-         lost etcd of that machine with `etcdctl member remove`",
+         process stays stopped, and run `raftkv member remove {id}`. Before a cut, and only then, also remove a lost etcd of that \
+         machine with `etcdctl member remove`. Then repeat this command",
         id = .member.0
     )]
     MemberNotReady { member: NodeId, problem: Problem },
