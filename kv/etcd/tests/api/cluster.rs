@@ -241,6 +241,7 @@ impl Cluster {
             request(self.channel(2)).await
         };
         tokio::select! {
+            biased;
             _ = Box::pin(start(&self.net, setup)) => panic!("nobody has added the node"),
             answer = requesting => answer,
         }
