@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use etcd::proto::etcdserverpb as pb;
 use etcd::proto::etcdserverpb::auth_client::AuthClient;
 use etcd::proto::etcdserverpb::kv_client::KvClient;
+use etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::auth::{AuthSettings, TokenTtl};
 use kv::client::{ClientReason, Writer};
 use kv::command::AuthError;
@@ -196,19 +197,44 @@ fn clusters_that_were_restored_from_one_backup_refuse_the_tokens_of_each_other()
     });
 }
 
+/// A cluster with users, of whose three members only the first runs, and has just started.
+async fn restarted_alone() -> Cluster {
+    let keep_store =
+        |setup: &mut NodeSetup| setup.kv.store = StoreKind::Sled(SledOptions::new(&setup.kv.dir));
+    let mut cluster = with_users(Cluster::start_with(3, keep_store).await).await;
+    // Member 1 has applied the users when it accepts a login.
+    authenticate(&cluster, 1, "alice", "alicepw").await.unwrap();
+    while let Some(node) = cluster.nodes.pop() {
+        node.shutdown().await;
+    }
+    cluster.start_again_with(1, keep_store).await;
+    cluster
+}
+
+// Its users may be outdated, so the caller may have been deleted.
+#[test]
+#[ignore = "ci tier"]
+fn a_member_that_stops_while_it_waits_for_a_leader_hands_out_no_backup() {
+    run(async {
+        let mut cluster = restarted_alone().await;
+        cluster.certify_clients_as("root");
+        let mut maintenance = MaintenanceClient::new(cluster.channel(1));
+        let backup =
+            async { maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await };
+        let stop = async {
+            sleep(&RealClock, Duration::from_secs(1)).await;
+            cluster.nodes.pop().unwrap().shutdown().await;
+        };
+        let (backup, ()) = futures_util::future::join(backup, stop).await;
+        backup.unwrap_err();
+    });
+}
+
 #[test]
 #[ignore = "ci tier"]
 fn a_certificate_delays_no_serializable_read_after_a_start_without_a_majority() {
     run(async {
-        let keep_store =
-            |setup: &mut NodeSetup| setup.kv.store = StoreKind::Sled(SledOptions::new(&setup.kv.dir));
-        let mut cluster = with_users(Cluster::start_with(3, keep_store).await).await;
-        // Member 1 has applied the users when it accepts a login.
-        authenticate(&cluster, 1, "alice", "alicepw").await.unwrap();
-        while let Some(node) = cluster.nodes.pop() {
-            node.shutdown().await;
-        }
-        cluster.start_again_with(1, keep_store).await;
+        let cluster = restarted_alone().await;
         let read_as = async |name| {
             cluster.certify_clients_as(name);
             KvClient::new(cluster.channel(1)).range(pb::RangeRequest { serializable: true, ..get("a") }).await

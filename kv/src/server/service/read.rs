@@ -358,6 +358,10 @@ impl Api {
         if self.service.local.is_stranded() && !raft::mutant!("removed-member-saves-backup") {
             return Err(self.service.local.error(node.behind()));
         }
+        // A stop ends the wait early, while an election may still be under way.
+        if self.service.local.is_stopping() && !raft::mutant!("stopping-member-saves-backup") {
+            return Err(self.service.local.error(Reason::Stopped.into()));
+        }
         // The next request need not wait.
         if let Some(term) = leaderless() {
             node.leaderless_term.store(term, Ordering::Relaxed);
