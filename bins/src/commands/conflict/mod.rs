@@ -216,11 +216,15 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
             "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. Then:\n\
              - If the files are a copy of a member that still runs, change no member.\n\
              - If the other side is a promoted standby, change none of its members. Start this site empty, with --source.\n\
-             - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed, and add a new one."
+             - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed and does not answer, and add a new one."
         ));
     }
     if differs {
-        let first = if is_held { format!("delete {file}, and ") } else { String::new() };
+        let first = if is_held {
+            format!("delete {file} and the same file of the other members of this side, and ")
+        } else {
+            String::new()
+        };
         let then = if is_recovered {
             format!(
                 "Then {first}start all members. This one is recovered already. Without self-healing, add the others as new ones."
@@ -232,7 +236,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
             )
         };
         lines.push(format!(
-            "To go on with the data here: stop all members of the other side, and move their files elsewhere. {then}"
+            "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved the files of \
+             this side, move them back. {then}"
         ));
     }
     if is_held {
