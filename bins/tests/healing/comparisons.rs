@@ -63,7 +63,10 @@ fn the_advice_to_go_on_with_a_recovered_member_that_has_stopped_works() {
     pods.refusal(2);
     pods.processes.fill_with(|| None);
     let (text, file) = (stdout(&pods.compare(2, "m0")), pods.volume(2).join("CONFLICT"));
-    assert!(text.contains(&format!("Then delete {}, and start all members", file.display())), "{text}");
+    assert!(
+        text.contains(&format!("Then delete {} and the same file of the other members", file.display())),
+        "{text}"
+    );
     (0..2).for_each(|pod| pods.wipe(pod));
     std::fs::remove_file(file).unwrap();
     (0..3).for_each(|pod| pods.start(pod, &[]));

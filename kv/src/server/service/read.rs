@@ -360,7 +360,7 @@ impl Api {
         }
         // A stop ends the wait early, while an election may still be under way.
         if self.service.local.is_stopping() && !raft::mutant!("stopping-member-saves-backup") {
-            return Err(self.service.local.error(Reason::Stopped.into()));
+            return Err(self.service.local.error(Reason::Stopped));
         }
         // The next request need not wait.
         if let Some(term) = leaderless() {
