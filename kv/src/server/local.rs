@@ -76,7 +76,7 @@ pub(crate) struct Attached {
     pub(crate) watches: WatchHub,
     /// Whether the node's state was up to date at any time since its start. Until then, it may lack the users and roles.
     pub(crate) has_caught_up: AtomicBool,
-    /// The last term in which the node had no leader for long.
+    /// The last term in which the node had no leader for long. `u64::MAX` if it has had one since.
     pub(crate) leaderless_term: AtomicU64,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) membership: watch::Receiver<Membership>,

@@ -143,7 +143,7 @@ async fn admit_and_dispatch(
 
 /// Waits until a call may begin. Returns the store as its caller sees it, and the room for its answer.
 async fn admit(api: &Api, request: &Parts, traffic: Traffic) -> Result<(Api, Option<Charge>), Status> {
-    // Other calls wait for the start. But this one can take long, and a short lease would expire meanwhile.
+    // A node can wait long to be added, and a short lease would expire meanwhile. Other calls wait for its start.
     if kv::internal::waits_to_be_added(api)
         && request.uri.path().ends_with("/LeaseKeepAlive")
         && !raft::mutant!("joiner-holds-renewals")

@@ -222,7 +222,8 @@ fn a_member_that_stops_while_it_waits_for_a_leader_hands_out_no_backup() {
         let backup =
             async { maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await };
         let stop = async {
-            sleep(&RealClock, Duration::from_secs(1)).await;
+            // The request arrives well before that, and waits for 10 s.
+            sleep(&RealClock, Duration::from_secs(4)).await;
             cluster.nodes.pop().unwrap().shutdown().await;
         };
         let (backup, ()) = futures_util::future::join(backup, stop).await;

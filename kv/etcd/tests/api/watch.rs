@@ -415,8 +415,9 @@ fn a_removed_member_sends_its_clients_elsewhere_before_it_stops() {
 
         // It must not take the loss of its leader for a lost majority, and hand out its old state.
         let mut leadership = cluster.nodes[2].raft().leadership();
-        // It fails if the node has stopped first, and then it must refuse too.
-        let _ = leadership.wait_for(|now| now.leader.is_none()).await;
+        // The wait also ends if the node stops first. A stopped member must refuse too.
+        let leaderless = leadership.wait_for(|now| now.leader.is_none());
+        drop(timeout(&RealClock, Duration::from_secs(60), leaderless).await.unwrap());
         let backup = async {
             MaintenanceClient::new(cluster.channel(3))
                 .snapshot(pb::SnapshotRequest {})

@@ -359,7 +359,8 @@ impl Api {
             return Err(self.service.local.error(node.behind()));
         }
         // A stop ends the wait early, while an election may still be under way.
-        if self.service.local.is_stopping() && !raft::mutant!("stopping-member-saves-backup") {
+        let is_stopping = self.service.local.is_stopping() || node.leadership.has_changed().is_err();
+        if is_stopping && !raft::mutant!("stopping-member-saves-backup") {
             return Err(self.service.local.error(Reason::Stopped));
         }
         // The next request need not wait.

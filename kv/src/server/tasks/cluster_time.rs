@@ -22,6 +22,10 @@ pub(crate) async fn follow_leaders(local: Weak<Local>, mut leadership: watch::Re
             last = leader;
             strong.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
+        // A member that was cut off can return to the same term. Its next loss of the leader is a new one.
+        if let (Some(_), Some(node)) = (leader, strong.node()) {
+            node.leaderless_term.store(u64::MAX, Ordering::Relaxed);
+        }
         strong.stamp();
         drop(strong);
         if leadership.changed().await.is_err() {
