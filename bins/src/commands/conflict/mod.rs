@@ -215,7 +215,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         lines.push(format!(
             "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. Then:\n\
              - If the files are a copy of a member that still runs, change no member.\n\
-             - If the other side is a promoted standby, change none of its members. Start this site empty, with --source.\n\
+             - If the other side is a promoted standby, change none of its members. Stop all members of this site, move their \
+             files elsewhere, remove --restore, and start them with --source.\n\
              - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed and does not answer, and add a new one."
         ));
     }
@@ -237,7 +238,7 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         };
         lines.push(format!(
             "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved the files of \
-             this side, move them back. {then}"
+             this side, stop what runs in their place, move its files elsewhere too, and move the old ones back. {then}"
         ));
     }
     if is_held {

@@ -80,7 +80,7 @@ pub(super) enum Obstacle {
     WayBackChanged,
     #[error(
         "a switch needs every member, but member {id} is not ready: {problem}. If it is gone for good, make sure that its \
-         process stays stopped, and run `raftkv member remove {id}`. Before a cut, and only then, also remove a lost etcd of that \
+         process stays stopped, and run `raftkv member remove {id}`. If you have not cut yet, also remove a lost etcd of that \
          machine with `etcdctl member remove`. Then repeat this command",
         id = .member.0
     )]
