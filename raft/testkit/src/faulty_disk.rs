@@ -18,6 +18,7 @@ struct Faults {
     /// The numbers of the errors that the next reads get.
     next_errors: Vec<i32>,
     is_stalled: bool,
+    are_probes_stalled: bool,
 }
 
 impl FaultyDisk {
@@ -43,6 +44,11 @@ impl FaultyDisk {
     /// Blocks all writes and syncs of files, or lets them go on.
     pub fn stall(&self, is_stalled: bool) {
         self.change(|faults| faults.is_stalled = is_stalled);
+    }
+
+    /// Blocks only probes, or lets them go on. A late write then cannot reveal the stall in their place.
+    pub fn stall_probes(&self, are_stalled: bool) {
+        self.change(|faults| faults.are_probes_stalled = are_stalled);
     }
 
     /// Blocks while the disk is stalled.
@@ -122,7 +128,8 @@ impl Disk for FaultyDisk {
         RealDisk.lock_dir(path)
     }
     fn probe(&self, _dir: &Path) {
-        self.wait();
+        let hangs = |faults: &mut Faults| faults.is_stalled || faults.are_probes_stalled;
+        drop(self.0.1.wait_while(self.0.0.lock().unwrap(), hangs).unwrap());
     }
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         RealDisk.free_bytes(path)

@@ -117,11 +117,9 @@ fn an_idle_voter_whose_disk_hangs_is_no_spare() {
         })
         .await;
         until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
-        // The entries of the start have been written by then.
-        clock::sleep(&RealClock, Duration::from_millis(700)).await;
-        disk.stall(true);
+        disk.stall_probes(true);
         until_cluster_says(&nodes[0], "3 answer, 2 are healthy: none may fail").await;
-        disk.stall(false);
+        disk.stall_probes(false);
         until_cluster_says(&nodes[0], "3 answer: 1 may fail").await;
     });
 }
