@@ -20,9 +20,10 @@ pub use crate::server::service::health::{
     does_node_run, full_silent_members, health_reports, is_stranded, own_health, replacement_obstacle,
     set_follower_health, until_stranded, waits_to_be_added, why_no_promotion,
 };
-use crate::server::{Watch, WatchEnd};
+use crate::server::{Api, UpgradeError, Watch, WatchEnd};
 use crate::state_machine::KvReader;
 use crate::store::{MemoryDisk, StoreError};
+use crate::version::ClusterVersion;
 pub use crate::watch::large::{LargeRevision, PartError, Report, RevisionParts};
 pub use crate::watch::parts::Encode;
 
@@ -43,6 +44,14 @@ pub fn measure(
     part_bytes_max: usize,
 ) -> impl Future<Output = Result<RevisionParts, WatchEnd>> {
     watch.measure(large, encode, part_bytes_max)
+}
+
+/// Like [`Node::finish_upgrade`](crate::server::Node::finish_upgrade), for the caller of `api`, who needs the role `root`.
+///
+/// # Errors
+/// See [`UpgradeError`].
+pub async fn finish_upgrade_for_caller(api: &Api) -> Result<ClusterVersion, UpgradeError> {
+    api.service.finish_upgrade(api.caller()).await
 }
 
 /// Gives the users that were imported from etcd the revision that they have there.

@@ -17,7 +17,7 @@ use raft::state_machine::{StateMachine, StateMachineError};
 use tokio::sync::mpsc;
 
 use crate::client::Consistency;
-use crate::command::Response;
+use crate::command::{Caller, Response};
 use crate::migration;
 use crate::state_machine::mark::check_formats;
 use crate::state_machine::{KvOptions, KvReader, KvStateMachine};
@@ -175,7 +175,7 @@ impl Node {
     /// See [`UpgradeError`].
     pub fn finish_upgrade(&self) -> impl Future<Output = Result<ClusterVersion, UpgradeError>> + use<> {
         let service = Arc::clone(&self.server.service);
-        async move { service.finish_upgrade().await }
+        async move { service.finish_upgrade(&Caller::Cluster).await }
     }
 
     /// The budget for the memory that clients make this node hold.

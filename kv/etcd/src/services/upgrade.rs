@@ -42,7 +42,7 @@ impl upgrade_server::Upgrade for Upgrade {
     async fn finish(&self, _: Request<FinishRequest>) -> Result<Response<FinishResponse>, Status> {
         let api = self.0.clone();
         // A task of its own, so that a client that goes away does not leave the members half marked.
-        match tokio::spawn(async move { api.cluster().finish_upgrade().await }).await {
+        match tokio::spawn(async move { kv::internal::finish_upgrade_for_caller(&api).await }).await {
             Ok(Ok(version)) => Ok(Response::new(FinishResponse { cluster_version: version.get() })),
             Ok(Err(error @ UpgradeError::Interrupted(_))) => Err(Status::aborted(error.to_string())),
             Ok(Err(error)) => Err(Status::failed_precondition(error.to_string())),

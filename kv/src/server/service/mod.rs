@@ -319,7 +319,7 @@ impl Cluster<'_> {
     /// # Errors
     /// See [`UpgradeError`].
     pub async fn finish_upgrade(self) -> Result<ClusterVersion, UpgradeError> {
-        self.service.finish_upgrade().await
+        self.service.finish_upgrade(&Caller::Cluster).await
     }
 }
 

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{Service, follow, survey};
+use crate::command::Caller;
 use crate::repair;
 use crate::server::local::{Attached, run_on};
 use crate::version::{ClusterVersion, encode_raise};
@@ -96,13 +97,18 @@ enum Readiness {
 }
 
 impl Service {
-    /// Raises the cluster version to the newest that this member supports, and returns that.
-    pub(crate) async fn finish_upgrade(&self) -> Result<ClusterVersion, UpgradeError> {
+    /// Raises the cluster version to the newest that this member supports, and returns that. The `caller` needs the role `root`.
+    pub(crate) async fn finish_upgrade(&self, caller: &Caller) -> Result<ClusterVersion, UpgradeError> {
         let node = self.local.ready().map_err(|reason| UpgradeError::NotNow(reason.to_string()))?;
-        self.upgrade_to(node, node.reader.mark().supported()).await
+        self.upgrade_to(node, node.reader.mark().supported(), caller).await
     }
 
-    async fn upgrade_to(&self, node: &Attached, to: ClusterVersion) -> Result<ClusterVersion, UpgradeError> {
+    async fn upgrade_to(
+        &self,
+        node: &Attached,
+        to: ClusterVersion,
+        caller: &Caller,
+    ) -> Result<ClusterVersion, UpgradeError> {
         // Without a majority, the survey says who is missing.
         let confirmed = self.catch_up(node).await;
         if node.reader.cluster_version() >= to {
@@ -116,6 +122,12 @@ impl Service {
         };
         self.check_readiness(node, &members, to, name).await?;
         confirmed.map_err(UpgradeError::NotNow)?;
+        // A member without a majority admits callers by the users that it knows. It may have learned newer ones since.
+        if let Err(refusal) = node.reader.auth().rights(caller).and_then(|rights| rights.root())
+            && !raft::mutant!("upgrade-by-old-root")
+        {
+            return Err(UpgradeError::NotNow(refusal.to_string()));
+        }
         // Otherwise the configuration before it could come back, with members that are not marked.
         if !membership.committed {
             return Err(UpgradeError::NotNow(Reason::ChangeInProgress.to_string()));
@@ -305,7 +317,7 @@ pub(crate) async fn begin_at_newest(service: Arc<Service>) {
             if node.reader.cluster_version() >= to {
                 return;
             }
-            match service.upgrade_to(node, to).await {
+            match service.upgrade_to(node, to, &Caller::Cluster).await {
                 Ok(_) => return,
                 Err(UpgradeError::Refused { too_old, message, .. }) if !too_old.is_empty() => {
                     tracing::warn!("a new cluster cannot begin at version {to}: {message}");

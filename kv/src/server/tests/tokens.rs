@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::{AuthChange, AuthError, Caller};
 
-async fn enable_users(api: &Api) {
+pub(super) async fn enable_users(api: &Api) {
     for change in [
         AuthChange::AddUser { name: "root".into(), password: None },
         AuthChange::GrantRole { user: "root".into(), role: "root".into() },

@@ -4,6 +4,7 @@ use futures_util::future::try_join_all;
 use raft::clock::RealClock;
 
 use super::*;
+use crate::command::AuthError;
 use crate::recovery::{DataDir, Recovery};
 use crate::store::SledOptions;
 
@@ -105,6 +106,21 @@ fn a_cluster_with_both_older_releases_goes_from_version_2_to_4() {
         assert_eq!(cluster.node(3).reader().cluster_version(), V2);
         assert_eq!(cluster.node(3).finish_upgrade().await, Ok(V4));
         cluster.reaches(V4).await;
+    });
+}
+
+/// A member without a majority may have admitted the caller by its old users.
+#[test]
+fn only_a_caller_who_is_root_by_the_newest_users_finishes_an_upgrade() {
+    run(async {
+        let mut cluster = Cluster::of([V4, V3, V4]).await;
+        cluster.reaches(V3).await;
+        cluster.restart(2, V4).await;
+        let anonymous = Api::new(&cluster.node(1).server.service);
+        super::tokens::enable_users(&anonymous).await;
+        let refused = crate::internal::finish_upgrade_for_caller(&anonymous).await;
+        assert_eq!(refused, Err(UpgradeError::NotNow(AuthError::UserEmpty.to_string())));
+        assert_eq!(cluster.node(1).finish_upgrade().await, Ok(V4));
     });
 }
 
