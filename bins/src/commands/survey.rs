@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd::proto::raftkvpb::ReleaseResponse;
+use kv::command::Revision;
 use kv::wire::Member;
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
@@ -27,6 +28,8 @@ pub(super) struct Side {
     pub(super) endpoints: Vec<String>,
     nodes: usize,
     has_leader: bool,
+    /// The highest that a node reports.
+    revision: Revision,
 }
 
 pub(super) struct Survey {
@@ -85,9 +88,10 @@ impl Findings {
         endpoints.sort();
         let id =
             self.ids.get(&cluster).map_or_else(|| format!("{cluster:x}"), |id| ClusterId(*id).to_string());
-        let nodes: BTreeSet<u64> =
-            answers.iter().filter_map(|it| Some(it.report.as_ref().ok()?.id)).collect();
-        Side { id, endpoints, nodes: nodes.len(), has_leader: leader(answers).is_some() }
+        let reports = || answers.iter().filter_map(|it| it.report.as_ref().ok());
+        let nodes: BTreeSet<u64> = reports().map(|report| report.id).collect();
+        let revision = reports().map(|report| report.revision).max().unwrap_or(0);
+        Side { id, endpoints, nodes: nodes.len(), has_leader: leader(answers).is_some(), revision }
     }
 }
 
@@ -125,8 +129,7 @@ impl Survey {
     pub(super) fn remarks(&self) -> impl Iterator<Item = String> {
         self.others.iter().map(|other| {
             let (Side { id, nodes, .. }, at) = (other, other.endpoints.join(", "));
-            // A smaller side that alone has a leader may be a recovery that clients use.
-            let advice = if *nodes < self.shown.nodes && (self.shown.has_leader || !other.has_leader) {
+            let advice = if other.is_stray_beside(&self.shown) {
                 format!("Correct the endpoints, or stop the nodes at {at} and keep their files")
             } else {
                 "A person must choose the side that goes on, unless one is the standby of the other".to_owned()
@@ -143,6 +146,13 @@ impl Survey {
 }
 
 impl Side {
+    /// Whether nothing suggests that clients use this side. A smaller side may be a recovery that alone has a leader. It may also be
+    /// the real cluster, beside new nodes that have formed an empty one.
+    const fn is_stray_beside(&self, shown: &Self) -> bool {
+        let leads_alone = self.has_leader && !shown.has_leader;
+        self.nodes < shown.nodes && !leads_alone && self.revision <= shown.revision
+    }
+
     pub(super) fn json(&self) -> Value {
         json!({ "cluster": self.id, "endpoints": self.endpoints, "nodes": self.nodes, "has_leader": self.has_leader })
     }

@@ -36,6 +36,10 @@ fn of_two_clusters_status_shows_the_larger_and_leaves_a_tie_to_a_person() {
         assert!(text.contains(&format!("stop the nodes at {stray} ")), "{text}");
     }
 
+    assert_eq!(code(&raftkv(&["put", "k", "v", "--endpoints", stray], "")), 0);
+    let text = pods.status_at(&[0, 1, 2]);
+    assert!(text.contains("A person must choose"), "only the smaller one has a key: {text}");
+
     pods.processes[1] = None;
     let shown = |order: [usize; 2]| {
         let text = pods.status_at(&order);
