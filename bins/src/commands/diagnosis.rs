@@ -108,7 +108,7 @@ pub(crate) fn tls_hint(answers: &[Answer]) -> String {
 pub(crate) fn nobody_answers(endpoints: &[String]) -> String {
     format!(
         "no node answers at {}: start the cluster (`raftkv local` runs one on this machine), or name its nodes with \
-         --endpoints or RAFTKV_ENDPOINTS",
+         --endpoints or RAFTKV_ENDPOINTS. If they run, their logs say what they wait for",
         endpoints.join(", ")
     )
 }

@@ -31,6 +31,7 @@ fn a_recovered_directory_is_compared_before_its_first_start() {
         text.contains("later") && text.contains("data here") && !text.contains("raftkv recover"),
         "{text}"
     );
+    assert!(text.contains("restart the clients"), "{text}");
     assert!(stdout(&pods.compare(0, "m2")).contains("raftkv recover"));
 }
 

@@ -364,6 +364,10 @@ impl Discovery<'_> {
                  To go on with the backup, stop the others and move their files elsewhere",
                 )
             }
+            Step::Form { is_alone: false } if silent.is_empty() => String::from(
+                "all listed members run: waiting until they form a cluster. If this lasts, their lists of members or their restored \
+                 backups differ; a warning above names the member",
+            ),
             Step::Form { .. } => {
                 format!(
                     "waiting until a cluster answers, or all listed members run and form a new one{silent}"

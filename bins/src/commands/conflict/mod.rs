@@ -202,6 +202,13 @@ struct Situation {
     is_recovered: bool,
 }
 
+/// How a site with empty data directories becomes a standby. With these flags, it would take writes, or form no cluster.
+const AS_STANDBY: &str = "Start them with --source, and without --restore, --cluster-id, --guard-backups, --join, \
+    --initial-cluster-state existing, --force-new-cluster and --root-password-file.";
+
+const RESTART_CLIENTS: &str = "Either way, restart the clients of the side that you give up. The other side may use their revisions \
+    again, and their watches would then skip writes without an error.";
+
 fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -> String {
     let file = dir.join(HOLD_FILE);
     let (file, dir) = (file.display(), dir.display());
@@ -215,8 +222,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         lines.push(format!(
             "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. Then:\n\
              - If the files are a copy of a member that still runs, change no member.\n\
-             - If the other side is a promoted standby, change none of its members. Stop all members of this site, move their \
-             files elsewhere, remove --restore, and start them with --source.\n\
+             - If the other side is a promoted standby, change none of its members. Stop all members of this site, and move their \
+             files elsewhere. {AS_STANDBY}\n\
              - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed and does not answer, and add a new one."
         ));
     }
@@ -226,20 +233,22 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         } else {
             String::new()
         };
-        let then = if is_recovered {
-            format!(
-                "Then {first}start all members. This one is recovered already. Without self-healing, add the others as new ones."
-            )
+        let start = if is_recovered {
+            format!("Then {first}start the members of this side. This one is recovered already.")
         } else {
             format!(
-                "Then {first}start all members. If this one still stops, or its side has no majority, stop them again, and first run `raftkv \
-                 recover {dir} --apply`, with the directories of all members of this side. Without self-healing, remove the emptied members that are still listed, and add new ones."
+                "Then {first}start the members of this side. If this one still stops, or its side has no majority, stop them again, and \
+                 first run `raftkv recover {dir} --apply`, with the directories of all members of this side."
             )
         };
         lines.push(format!(
             "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved the files of \
-             this side, stop what runs in their place, move its files elsewhere too, and move the old ones back. {then}"
+             this side, stop what runs in their place, move its files elsewhere too, and move the old ones back; the following paths change \
+             with them. {start} Then bring back the emptied members:\n\
+             - If they were a promoted standby, change no member of this side. {AS_STANDBY}\n\
+             - Otherwise, with self-healing, start them. Without it, remove those that are still listed and do not answer, and add new ones."
         ));
+        lines.push(RESTART_CLIENTS.to_owned());
     }
     if is_held {
         lines.push(format!("If the other side is gone for good, delete {file} and start this member."));
