@@ -62,8 +62,8 @@ pub(crate) struct RestoreArgs {
     /// Restore all three nodes that `raftkv local --data-dir` runs
     #[arg(long, conflicts_with_all = ["name", "initial_cluster"])]
     pub(crate) local: bool,
-    /// Added to the revision, so that no revision that a client has seen is used twice; must be the same for all
-    /// members
+    /// Added to the backup's revision; the same for all members. The sum must be above every revision that a client has
+    /// seen, so give more if the cluster was restored, recovered or promoted with a loss since the backup
     #[arg(long, default_value_t = kv::backup::REVISION_BUMP, value_name = "N")]
     pub(crate) bump_revision: u64,
     /// Accept a file without a checksum: a copy of etcd's member/snap/db

@@ -46,4 +46,6 @@ pub use state::{State, Version, Versions, read, read_whole};
 pub use summary::{Backup, Contents, inspect, inspect_despite_loss, visit, visit_despite_loss};
 
 /// By how much restoring raises the revision, by default: more than any cluster writes between two backups.
+///
+/// It is too little if the cluster has jumped since the backup, as after an earlier restore. A backup cannot show that.
 pub const REVISION_BUMP: u64 = 1_000_000_000;

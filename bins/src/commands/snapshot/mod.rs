@@ -315,6 +315,12 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
                 format!("restored {}: revision {revision}, keys: {}", dir.display(), found.keys).as_bytes(),
             )?;
         }
+        if args.bump_revision > 0 {
+            let limit = format!(
+                "clients must not have seen revision {revision}: after an earlier restore or recovery, give a larger --bump-revision"
+            );
+            print(limit.as_bytes())?;
+        }
         let next = match args.local {
             true => format!("start it: raftkv local --data-dir {}", data_dir.display()),
             false if members.is_some_and(|members| members.count() == 1) => {

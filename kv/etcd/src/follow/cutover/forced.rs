@@ -71,7 +71,8 @@ pub(super) async fn reopen(api: &Api, request: SwitchRequest, view: &FollowView)
 /// `plan` says what is lost.
 async fn force(api: &Api, request: SwitchRequest, mut plan: Vec<String>) -> SwitchResponse {
     plan.push(format!(
-        "the revision jumps by {REVISION_BUMP}, so all watches end and clients read their keys again"
+        "the revision jumps by {REVISION_BUMP}, so all watches end and clients read their keys again. If the other side was \
+         restored or recovered since the last copy, it has jumped too; then restart its clients"
     ));
     plan.push("the other side is not closed to writes: stop it, or keep its clients away from it".to_owned());
     let is_open_to_all = api.access().auth_of_member().await.is_ok_and(|auth| !auth.is_enabled());
