@@ -7,10 +7,11 @@
 #[allow(unreachable_pub, reason = "the tests use the same table")]
 pub(crate) mod table;
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::shell::{Result, Run, command, fresh_dir, root};
+use crate::shell::{Result, Run, between, command, fresh_dir, root};
 use crate::tier::Tier;
 use crate::tools;
 pub(crate) use table::Release;
@@ -44,6 +45,9 @@ impl Release {
                 part.join("Cargo.toml"),
                 [&manifest[..profiles(&manifest)?], &own[profiles(&own)?..]].concat(),
             )?;
+            if *self == table::NEWEST {
+                share_dependencies(&part)?;
+            }
             fs::rename(part, &source)?;
         }
         Ok(source)
@@ -69,6 +73,38 @@ impl Release {
     }
 }
 
+/// Gives a release the checkout's versions of its dependencies, as far as they are compatible. With its own lock file, one update of
+/// `libc` or `serde` would make CI compile all of them a second time.
+fn share_dependencies(release: &Path) -> Result {
+    let path = release.join("Cargo.lock");
+    fs::write(&path, merge_locks(&fs::read_to_string("Cargo.lock")?, &fs::read_to_string(&path)?))?;
+    // This adds the release's own packages, and keeps all versions.
+    command("cargo update --quiet --workspace").current_dir(release).run()
+}
+
+/// The lock file `own`, with the dependencies of `other` that it lacks.
+fn merge_locks(own: &str, other: &str) -> String {
+    const PACKAGE: &str = "[[package]]\n";
+    let present: BTreeSet<_> = own.split(PACKAGE).filter_map(compatible_range).collect();
+    let mut merged = own.to_owned();
+    for package in other.split(PACKAGE) {
+        if package.contains("\nsource = ")
+            && compatible_range(package).is_some_and(|it| !present.contains(&it))
+        {
+            merged += &format!("\n{PACKAGE}{package}");
+        }
+    }
+    merged
+}
+
+/// The name of a locked package, and its version up to the first number that is not 0. Cargo takes one version of each such range.
+fn compatible_range(package: &str) -> Option<(&str, &str)> {
+    let version = between(package, "version = \"", '"')?;
+    let zeros = version.len() - version.trim_start_matches(['0', '.']).len();
+    let end = version[zeros..].find('.').map_or(version.len(), |length| zeros + length);
+    Some((between(package, "name = \"", '"')?, &version[..end]))
+}
+
 pub(crate) fn unpack() -> Result {
     table::ALL[1..].iter().try_for_each(|release| release.source().map(drop))
 }
@@ -84,4 +120,21 @@ pub(crate) fn try_packages(ways: &[String]) -> Result {
     tools::packaging()?;
     table::NEWEST.build()?;
     command("bins/packaging/test").args(ways).env("EARLIER_RAFTKV", table::NEWEST.program()).run()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_keeps_only_the_versions_that_the_checkout_cannot_replace() {
+        let lock = |versions: &[&str]| -> String {
+            let package =
+                |version| format!("[[package]]\nname = \"a\"\nversion = \"{version}\"\nsource = \"x\"\n");
+            versions.iter().map(package).collect()
+        };
+        let merged = merge_locks(&lock(&["0.10.3", "1.2.0"]), &lock(&["0.9.1", "0.10.0", "1.1.3", "10.0.0"]));
+        let versions: Vec<_> = merged.lines().filter_map(|line| between(line, "version = \"", '"')).collect();
+        assert_eq!(versions, ["0.10.3", "1.2.0", "0.9.1", "10.0.0"]);
+    }
 }
