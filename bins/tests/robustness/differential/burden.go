@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"regexp"
+	"runtime"
 	"strconv"
 	"syscall"
 	"time"
@@ -27,18 +28,20 @@ const (
 
 // slowness is the CPU time that this machine needs for a fixed task, relative to the reference. It changes with the load.
 func slowness() float64 {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
 	key, digest := newKey(), make([]byte, 32)
 	signature := must(ecdsa.SignASN1(rand.Reader, key, digest))
-	began := ownCPUTime()
+	began := threadCPUTime()
 	for range referenceChecks {
 		ecdsa.VerifyASN1(&key.PublicKey, digest, signature)
 	}
-	return float64(ownCPUTime()-began) / float64(referenceTime)
+	return float64(threadCPUTime()-began) / float64(referenceTime)
 }
 
-func ownCPUTime() time.Duration {
+func threadCPUTime() time.Duration {
 	var usage syscall.Rusage
-	must(0, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+	must(0, syscall.Getrusage(syscall.RUSAGE_THREAD, &usage))
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
