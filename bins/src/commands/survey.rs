@@ -146,11 +146,12 @@ impl Survey {
 }
 
 impl Side {
-    /// Whether nothing suggests that clients use this side. A smaller side may be a recovery that alone has a leader. It may also be
-    /// the real cluster, beside new nodes that have formed an empty one.
+    /// Whether stopping this side costs no write. Size alone does not tell: new nodes may have formed a larger cluster beside the real
+    /// one. Nor does a lower revision, because a restore raises it.
     const fn is_stray_beside(&self, shown: &Self) -> bool {
         let leads_alone = self.has_leader && !shown.has_leader;
-        self.nodes < shown.nodes && !leads_alone && self.revision <= shown.revision
+        let is_empty = self.revision <= 1;
+        self.nodes < shown.nodes && is_empty && !leads_alone
     }
 
     pub(super) fn json(&self) -> Value {
