@@ -351,8 +351,10 @@ pub(crate) fn describe(plan: &Plan) -> Vec<(&'static str, String)> {
     }
     let (member, revision) = (plan.chosen.0, plan.new_revision());
     lines.push(("afterwards", format!("member {member} alone is a new cluster at revision {revision}; old members stop when they reach it")));
-    let clients = "restart those that have used an earlier recovery, restore or promoted standby of this cluster: they may have seen that revision";
-    lines.push(("clients", clients.to_owned()));
+    let clients = format!(
+        "restart those that have used an earlier recovery, restore or promoted standby of this cluster: they may have seen revision {revision}"
+    );
+    lines.push(("clients", clients));
     lines
 }
 

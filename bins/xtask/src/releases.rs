@@ -74,7 +74,8 @@ impl Release {
 }
 
 /// Gives a release the checkout's versions of its dependencies, as far as they are compatible. With its own lock file, one update of
-/// `libc` or `serde` would make CI compile all of them a second time.
+/// `libc` or `serde` would make CI compile all of them a second time. The older releases keep theirs, so the full tier and the
+/// stored data of all releases still show if an update changes a format.
 fn share_dependencies(release: &Path) -> Result {
     let path = release.join("Cargo.lock");
     fs::write(&path, merge_locks(&fs::read_to_string("Cargo.lock")?, &fs::read_to_string(&path)?))?;

@@ -202,12 +202,13 @@ struct Situation {
     is_recovered: bool,
 }
 
-/// How a site with empty data directories becomes a standby. With these flags, it would take writes, or form no cluster.
-const AS_STANDBY: &str = "Start them with --source, and without --restore, --cluster-id, --guard-backups, --join, \
-    --initial-cluster-state existing, --force-new-cluster and --root-password-file.";
+/// How a site becomes a standby. With any of the flags to remove, it would take writes, or form no cluster.
+const AS_STANDBY: &str = "Start the emptied members with --source and the same list of members. First remove --restore, --cluster-id, \
+    --guard-backups, --join, --initial-cluster-state existing, --force-new-cluster and --root-password-file, also from their \
+    configuration files.";
 
-const RESTART_CLIENTS: &str = "Either way, restart the clients of the side that you give up. The other side may use their revisions \
-    again, and their watches would then skip writes without an error.";
+const RESTART_CLIENTS: &str = "Either way, restart the clients of the side that you give up. The side that you keep may reuse revisions \
+    that they have seen, and their watches would then skip writes without an error.";
 
 fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -> String {
     let file = dir.join(HOLD_FILE);
@@ -242,9 +243,9 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
             )
         };
         lines.push(format!(
-            "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved the files of \
-             this side, stop what runs in their place, move its files elsewhere too, and move the old ones back; the following paths change \
-             with them. {start} Then bring back the emptied members:\n\
+            "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved this \
+             side's files: stop the members that replaced them, move those members' files elsewhere, put the old files back, and use the \
+             original paths below. {start} Then bring back the emptied members:\n\
              - If they were a promoted standby, change no member of this side. {AS_STANDBY}\n\
              - Otherwise, with self-healing, start them. Without it, remove those that are still listed and do not answer, and add new ones."
         ));

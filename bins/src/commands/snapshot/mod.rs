@@ -317,7 +317,8 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
         }
         if args.bump_revision > 0 {
             let limit = format!(
-                "clients must not have seen revision {revision}: after an earlier restore or recovery, give a larger --bump-revision"
+                "if clients have seen revision {revision} already, after an earlier restore, recovery or forced promotion: empty the \
+                 directories of all members, and restore with a larger --bump-revision"
             );
             print(limit.as_bytes())?;
         }
