@@ -147,6 +147,6 @@ pub(crate) fn a_lost_payout_is_found(outside: &Crate) {
     outside.write("outbox.rs", &outbox.replace("if has_arrived {", "if has_arrived || cents > 0 {"));
     outside.write("bank.rs", include_str!("../../../raft/examples/bank/src/bank.rs"));
     outside.write("simulation.rs", &include_str!("../bank.rs").replace("../../raft/examples/bank/src/", ""));
-    let line = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages' cargo test";
+    let line = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --jobs 1 --no-pages' cargo test";
     outside.fails(line, &["the test's final check", "each payout was sent"]);
 }

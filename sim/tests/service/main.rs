@@ -208,7 +208,10 @@ fn the_simulation_names_each_mistake() {
         ),
     ] {
         ledger.write("v2.rs", &wrong);
-        ledger.fails("RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages' cargo test", &causes);
+        ledger.fails(
+            "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --jobs 1 --no-pages' cargo test",
+            &causes,
+        );
     }
     bank::a_lost_payout_is_found(&ledger);
 }

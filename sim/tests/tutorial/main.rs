@@ -11,7 +11,8 @@ const TUTORIAL: &str = concat!(
     include_str!("../../../docs/start/replicate-a-type.md"),
     include_str!("../../../docs/operating/service-change-type.md")
 );
-const FIRST_FAILURE: &str = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --no-pages'";
+/// The first seed often fails, and a run beside it would be wasted.
+const FIRST_FAILURE: &str = "RAFTKV_SIM='run --seeds 0..100 --failures-max 1 --jobs 1 --no-pages'";
 const PLANTED: &str = include_str!("planted.rs");
 const OUTBOX: &str = include_str!("outbox.rs");
 
