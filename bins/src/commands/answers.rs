@@ -1,8 +1,20 @@
 //! Asks several nodes for their state at the same time.
 
+use std::time::Duration;
+
+use etcd::proto::raftkvpb::ConditionRequest;
+use etcd::proto::raftkvpb::condition_client::ConditionClient;
+use futures_util::future::join_all;
 use kv::client::{Client, ClientError};
 use kv::wire::NodeReport;
 use raft::core::RoleName;
+
+use crate::cli::GlobalArgs;
+use crate::commands::login::channel;
+use crate::failure::Failure;
+
+/// How long an endpoint may take to name its cluster.
+pub(crate) const IDENTITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One endpoint's answer.
 pub(crate) struct Answer {
@@ -26,6 +38,36 @@ pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Answer
     others.retain(|other| !is_alias(other, &answers));
     answers.extend(others);
     answers
+}
+
+/// The endpoints that name their cluster within `timeout`. Refuses those of two clusters: a command could act on either, and read the outcome
+/// at the other one.
+pub(crate) async fn endpoints_of_one_cluster(
+    global: &GlobalArgs,
+    timeout: Duration,
+) -> Result<Vec<String>, Failure> {
+    let cluster_at = async |endpoint: &String| {
+        let mut client = ConditionClient::new(channel(global, endpoint, timeout).ok()?);
+        let cluster = client.report(ConditionRequest {}).await.ok()?.into_inner().cluster;
+        (!cluster.is_empty()).then(|| (endpoint.clone(), cluster))
+    };
+    let answers = join_all(global.endpoints.iter().map(cluster_at)).await;
+    let found: Vec<(String, String)> = answers.into_iter().flatten().collect();
+    let Some((first, cluster)) = found.first() else { return Ok(Vec::new()) };
+    if let Some((other, _)) = found.iter().find(|(_, its_cluster)| its_cluster != cluster) {
+        return Err(Failure::NotDone(format!(
+            "{first} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that you mean"
+        )));
+    }
+    Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
+}
+
+/// Refuses endpoints that lead to two clusters.
+pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failure> {
+    if global.endpoints.len() > 1 {
+        endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;
+    }
+    Ok(())
 }
 
 /// Whether an endpoint is another name for a node that has answered. All nodes that wait for an id report 0.

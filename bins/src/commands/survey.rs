@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd::proto::raftkvpb::ReleaseResponse;
-use kv::command::Revision;
 use kv::wire::Member;
 use raft::identity::ClusterId;
 use serde_json::{Value, json};
@@ -28,8 +27,6 @@ pub(super) struct Side {
     pub(super) endpoints: Vec<String>,
     nodes: usize,
     has_leader: bool,
-    /// The highest that a node reports.
-    revision: Revision,
 }
 
 pub(super) struct Survey {
@@ -88,10 +85,9 @@ impl Findings {
         endpoints.sort();
         let id =
             self.ids.get(&cluster).map_or_else(|| format!("{cluster:x}"), |id| ClusterId(*id).to_string());
-        let reports = || answers.iter().filter_map(|it| it.report.as_ref().ok());
-        let nodes: BTreeSet<u64> = reports().map(|report| report.id).collect();
-        let revision = reports().map(|report| report.revision).max().unwrap_or(0);
-        Side { id, endpoints, nodes: nodes.len(), has_leader: leader(answers).is_some(), revision }
+        let nodes: BTreeSet<u64> =
+            answers.iter().filter_map(|it| Some(it.report.as_ref().ok()?.id)).collect();
+        Side { id, endpoints, nodes: nodes.len(), has_leader: leader(answers).is_some() }
     }
 }
 
@@ -126,18 +122,15 @@ impl Survey {
     }
 
     /// A line for each cluster that is not shown.
+    ///
+    /// It does not say which one to stop. The smaller one may be the last survivor of the real cluster, and may not even report its revision.
     pub(super) fn remarks(&self) -> impl Iterator<Item = String> {
         self.others.iter().map(|other| {
             let (Side { id, nodes, .. }, at) = (other, other.endpoints.join(", "));
-            let advice = if other.is_stray_beside(&self.shown) {
-                format!("Correct the endpoints, or stop the nodes at {at} and keep their files")
-            } else {
-                "A person must choose the side that goes on, unless one is the standby of the other".to_owned()
-            };
             format!(
                 "another cluster answers at {at}, and is not shown: cluster {id}, with {} leader; answering nodes: {nodes} there, {} \
-                 here. Clients with these endpoints see two sets of data. {advice}. `raftkv conflict` compares a stopped member with \
-                 the other side",
+                 here. Clients with these endpoints see two sets of data. A person must choose the side that goes on, unless one is the \
+                 standby of the other. `raftkv conflict` compares a stopped member with the other side",
                 if other.has_leader { "a" } else { "no" },
                 self.shown.nodes
             )
@@ -146,14 +139,6 @@ impl Survey {
 }
 
 impl Side {
-    /// Whether stopping this side costs no write. Size alone does not tell: new nodes may have formed a larger cluster beside the real
-    /// one. Nor does a lower revision, because a restore raises it.
-    const fn is_stray_beside(&self, shown: &Self) -> bool {
-        let leads_alone = self.has_leader && !shown.has_leader;
-        let is_empty = self.revision <= 1;
-        self.nodes < shown.nodes && is_empty && !leads_alone
-    }
-
     pub(super) fn json(&self) -> Value {
         json!({ "cluster": self.id, "endpoints": self.endpoints, "nodes": self.nodes, "has_leader": self.has_leader })
     }

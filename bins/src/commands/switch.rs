@@ -3,19 +3,17 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use etcd::proto::raftkvpb::condition_client::ConditionClient;
 use etcd::proto::raftkvpb::follow_client::FollowClient;
 use etcd::proto::raftkvpb::switch_request::Action;
 use etcd::proto::raftkvpb::switch_response::Outcome;
-use etcd::proto::raftkvpb::{
-    ConditionRequest, FollowReport, FollowReportRequest, FrontReport, SwitchRequest, SwitchResponse,
-};
+use etcd::proto::raftkvpb::{FollowReport, FollowReportRequest, FrontReport, SwitchRequest, SwitchResponse};
 use futures_util::future::{join_all, select_ok};
 use raft::clock::{Clock, RealClock, sleep};
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::cli::{CutArgs, CutCommand, GlobalArgs, StandbyArgs, SwitchArgs};
+use crate::commands::answers::{IDENTITY_TIMEOUT, endpoints_of_one_cluster};
 use crate::commands::fronts;
 use crate::commands::login::{channel, log_in, with_token};
 use crate::failure::{Failure, NEGATIVE};
@@ -24,8 +22,6 @@ use crate::output::{print, print_json, terminal};
 /// How long the cluster may take for its checks and the switch, and then to agree on the outcome.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long an endpoint may take to name its cluster.
-const IDENTITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd's client waits about a second before it connects again.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -146,25 +142,6 @@ async fn ask(request: SwitchRequest, endpoint: &str, global: &GlobalArgs) -> Res
             Ok(SwitchResponse { outcome: Outcome::Interrupted.into(), lines, pause_ms: 0 })
         }
     }
-}
-
-/// The endpoints that name their cluster within `timeout`. Refuses those of two clusters: either could be promoted, and the outcome could
-/// be read at the other one.
-async fn endpoints_of_one_cluster(global: &GlobalArgs, timeout: Duration) -> Result<Vec<String>, Failure> {
-    let cluster_at = async |endpoint: &String| {
-        let mut client = ConditionClient::new(channel(global, endpoint, timeout).ok()?);
-        let cluster = client.report(ConditionRequest {}).await.ok()?.into_inner().cluster;
-        (!cluster.is_empty()).then(|| (endpoint.clone(), cluster))
-    };
-    let answers = join_all(global.endpoints.iter().map(cluster_at)).await;
-    let found: Vec<(String, String)> = answers.into_iter().flatten().collect();
-    let Some((first, cluster)) = found.first() else { return Ok(Vec::new()) };
-    if let Some((other, _)) = found.iter().find(|(_, its_cluster)| its_cluster != cluster) {
-        return Err(Failure::NotDone(format!(
-            "{first} and {other} belong to different clusters, so nothing was done; give --endpoints only the cluster that is to change"
-        )));
-    }
-    Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
 /// Keeps the endpoints that are known to belong to one cluster.

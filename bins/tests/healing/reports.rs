@@ -17,7 +17,7 @@ impl Pods {
 }
 
 #[test]
-fn of_two_clusters_status_shows_the_larger_and_leaves_a_tie_to_a_person() {
+fn of_two_clusters_status_shows_the_larger_and_leaves_the_choice_to_a_person() {
     let mut pods = Pods::started(&[]);
     pods.wipe(2);
     let alone = format!("m2={}\n", pods.peer_url(2));
@@ -33,12 +33,13 @@ fn of_two_clusters_status_shows_the_larger_and_leaves_a_tie_to_a_person() {
         let text = pods.status_at(order);
         assert!(text.contains(&format!("\ncluster {large}\n")), "{text}");
         assert!(text.contains(&format!("answers at {stray}, and is not shown: cluster {small}")), "{text}");
-        assert!(text.contains(&format!("stop the nodes at {stray} ")), "{text}");
+        assert!(text.contains("A person must choose"), "{text}");
     }
-
-    assert_eq!(code(&raftkv(&["put", "k", "v", "--endpoints", stray], "")), 0);
-    let text = pods.status_at(&[0, 1, 2]);
-    assert!(text.contains("A person must choose"), "only the smaller one has a key: {text}");
+    let file = pods.dir.path().join("backup");
+    for command in [&["member", "remove", "1"][..], &["snapshot", "save", file.to_str().unwrap()]] {
+        let refused = pods.raftkv(command);
+        assert!(code(&refused) == 2 && stderr(&refused).contains("different clusters"), "{refused:?}");
+    }
 
     pods.processes[1] = None;
     let shown = |order: [usize; 2]| {

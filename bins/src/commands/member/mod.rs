@@ -28,6 +28,7 @@ use crate::cli::{
     AddArgs, GlobalArgs, LeaderArgs, LeaderCommand, LeaderLeaseArgs, LeaderLeaseCommand, MemberArgs,
     MemberCommand, MemberIdArgs, PromoteArgs, ReplaceArgs, UpdateArgs,
 };
+use crate::commands::answers::refuse_two_clusters;
 use crate::commands::{client, health, process_seed, yes_if};
 use crate::config::{Addresses, MemberFlag};
 use crate::failure::Failure;
@@ -41,6 +42,7 @@ pub(crate) use names::Names;
 pub(crate) use view::{lease_json, lease_text};
 
 pub(crate) async fn member(args: MemberArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    refuse_two_clusters(global).await?;
     match args.command {
         MemberCommand::List => list(global).await,
         MemberCommand::Add(args) => add(args, global).await,

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use crate::cli::{
     GlobalArgs, RestoreArgs, RestoredMembers, SaveArgs, SnapshotArgs, SnapshotCommand, SnapshotStatusArgs,
 };
+use crate::commands::answers::refuse_two_clusters;
 use crate::commands::{client, process_seed, yes_if};
 use crate::failure::Failure;
 use crate::output::json::{damaged_version, json_id};
@@ -53,6 +54,7 @@ async fn save(args: SaveArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> 
         let dir = directory(&args.file).display();
         return Err(Failure::NotDone(format!("the directory {dir} does not exist; create it first")));
     }
+    refuse_two_clusters(global).await?;
     let client = client(global, process_seed())?;
     // This fails soon if no node runs. A backup waits longer, because preparing it takes time.
     client.members().await?;
