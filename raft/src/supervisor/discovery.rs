@@ -365,8 +365,8 @@ impl Discovery<'_> {
                 )
             }
             Step::Form { is_alone: false } if silent.is_empty() => String::from(
-                "all listed members run: waiting until they form a cluster. If this lasts, their lists of members or their restored \
-                 backups differ; a warning above names the member",
+                "all listed members run: waiting until they form a cluster. If this lasts, read the log of each: one may wait for \
+                 another cluster, or have another list of members or another backup",
             ),
             Step::Form { .. } => {
                 format!(

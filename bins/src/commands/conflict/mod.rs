@@ -223,9 +223,9 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         lines.push(format!(
             "To go on with the data there: move the files in {dir} elsewhere. Repeat the writes that you still need. Then:\n\
              - If the files are a copy of a member that still runs, change no member.\n\
-             - If the other side is a promoted standby, change none of its members. Stop all members of this site, and move their \
+             - If one side is a promoted standby of the other, change no member. Stop all members of this site, and move their \
              files elsewhere. {AS_STANDBY}\n\
-             - Otherwise, with self-healing, start this member. Without it, remove the member if it is still listed and does not answer, and add a new one."
+             - Otherwise, with self-healing, start this member, and correct its --cluster-id if it has one. Without it, remove the member if it is still listed and does not answer, and add a new one."
         ));
     }
     if differs {
@@ -244,9 +244,9 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         };
         lines.push(format!(
             "To go on with the data here: stop all members of the other side, and move their files elsewhere. If you have moved this \
-             side's files: stop the members that replaced them, move those members' files elsewhere, put the old files back, and use the \
+             side's files: stop the members that replaced them, move those members' files elsewhere, put the old files and settings back, and use the \
              original paths below. {start} Then bring back the emptied members:\n\
-             - If they were a promoted standby, change no member of this side. {AS_STANDBY}\n\
+             - If one side is a promoted standby of the other, change no member. {AS_STANDBY}\n\
              - Otherwise, with self-healing, start them. Without it, remove those that are still listed and do not answer, and add new ones."
         ));
         lines.push(RESTART_CLIENTS.to_owned());
