@@ -40,7 +40,7 @@ pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Answer
     answers
 }
 
-/// The endpoints that name their cluster within `timeout`. Refuses those of two clusters: a command could act on either, and read the outcome
+/// The endpoints that name their cluster within `timeout`. Fails if they belong to different clusters: a command could act on either, and read the outcome
 /// at the other one.
 pub(crate) async fn endpoints_of_one_cluster(
     global: &GlobalArgs,
@@ -62,7 +62,7 @@ pub(crate) async fn endpoints_of_one_cluster(
     Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
-/// Refuses endpoints that lead to two clusters.
+/// Fails if two endpoints name different clusters. It does not wait for a slow one, which may be the hung member that is to be removed.
 pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failure> {
     if global.endpoints.len() > 1 {
         endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;

@@ -159,7 +159,7 @@ fn and(abandoned: &[u128], cluster: u128) -> String {
 fn explain_guard(name: &str, Named { path, cluster, .. }: &Named, abandoned: &[u128]) -> String {
     format!(
         "{name} has no data, but there are backups, so it forms no empty cluster. If a cluster answers, it joins. If this is to be a \
-         standby, remove --guard-backups, and restore nothing. If all members have lost their data, set --restore {name}:{} (in the Helm chart: restore). If another member \
+         standby, remove --guard-backups (backups.enabled), and restore nothing. If all members have lost their data, set --restore {name}:{} (in the Helm chart: restore). If another member \
          proposes a newer file, take its value instead, and give all members the same one. To begin without data, set --abandon {} \
          (backups.abandon)",
         path.display(),

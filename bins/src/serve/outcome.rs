@@ -55,8 +55,9 @@ fn cluster_exists(name: &str, how_to_add: &str, other: &str, config: &NodeConfig
     if is_restored(&config.data_dir) {
         return Failure::NotDone(format!(
             "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}, and may have later writes. To keep those, empty \
-             this directory. If you have this member's old files, put them back and start it; otherwise {how_to_add}. If a majority is lost \
-             for good, that needs `raftkv recover` first. To go on with the backup instead, stop all members, move their files elsewhere, \
+             this directory. If you have the files that this member last ran with, and not an older copy, put them back and start it; \
+             otherwise {how_to_add}. If that cluster has lost its majority for good, run `raftkv recover` there first. \
+             To go on with the backup instead, stop all members, move their files elsewhere, \
              and restore each of them. Then give all the same list of members: one that lists only itself starts alone"
         ));
     }

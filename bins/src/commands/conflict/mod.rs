@@ -203,9 +203,10 @@ struct Situation {
 }
 
 /// How a site becomes a standby. With any of the flags to remove, it would take writes, or form no cluster.
-const AS_STANDBY: &str = "Start the emptied members with --source and the same list of members. First remove --restore, --cluster-id, \
+const AS_STANDBY: &str = "Start the emptied members with one list of their own site, and the other site as --source. \
+    First remove --restore, --cluster-id, \
     --guard-backups, --join, --initial-cluster-state existing, --force-new-cluster and --root-password-file, also from their \
-    configuration files.";
+    configuration files and environment.";
 
 const RESTART_CLIENTS: &str = "Either way, restart the clients of the side that you give up. The side that you keep may reuse revisions \
     that they have seen, and their watches would then skip writes without an error.";
@@ -225,7 +226,7 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
              - If the files are a copy of a member that still runs, change no member.\n\
              - If one side is a promoted standby of the other, change no member. Stop all members of this site, and move their \
              files elsewhere. {AS_STANDBY}\n\
-             - Otherwise, with self-healing, start this member, and correct its --cluster-id if it has one. Without it, remove the member if it is still listed and does not answer, and add a new one."
+             - Otherwise, with self-healing, start this member, and correct its --cluster-id if it has one. Without self-healing, remove the member if it is still listed and does not answer, and add a new one."
         ));
     }
     if differs {

@@ -206,7 +206,7 @@ impl Changing {
                     }
                     let is_silent = !view.health().members.contains_key(&id);
                     if warn_of_silence_at.take_if(|at| is_silent && RealClock.now() >= *at).is_some() {
-                        progress.suspend(|| eprintln!("node {} does not answer; check that it runs, and that it lists a running member", id.0));
+                        progress.suspend(|| eprintln!("node {} does not answer; check that it runs, and that its list of members names one that runs", id.0));
                     }
                 }
                 // The leader may be changing.

@@ -360,6 +360,7 @@ async fn update(args: UpdateArgs, global: &GlobalArgs) -> Result<ExitCode, Failu
 }
 
 pub(crate) async fn leader(args: LeaderArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    refuse_two_clusters(global).await?;
     let args = match args.command {
         LeaderCommand::Transfer(args) => args,
         LeaderCommand::Lease(args) => return lease(args, global).await,

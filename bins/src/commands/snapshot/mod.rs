@@ -319,8 +319,8 @@ fn restore(args: &RestoreArgs, as_json: bool) -> Result<ExitCode, Failure> {
         }
         if args.bump_revision > 0 {
             let limit = format!(
-                "if clients have seen revision {revision} already, after an earlier restore, recovery or forced promotion: empty the \
-                 directories of all members, and restore with a larger --bump-revision"
+                "if clients have seen revision {revision} or a later one, after an earlier restore, recovery or forced promotion, start no \
+                 member: move the restored files away, and restore with a larger --bump-revision"
             );
             print(limit.as_bytes())?;
         }

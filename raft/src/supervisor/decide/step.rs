@@ -81,7 +81,7 @@ impl fmt::Display for Waiting {
                 return match found {
                     Some(found) => write!(f, "but {} answers. Correct --cluster-id or the list", ClusterId(*found)),
                     None => f.write_str(
-                        "which does not answer. If all members have lost their data, remove --cluster-id, and restore a backup, unless this is to be a standby",
+                        "which does not answer. If all members have lost their data, remove --cluster-id. Then restore a backup, or set --source for a standby",
                     ),
                 };
             }
