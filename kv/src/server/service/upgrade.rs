@@ -123,10 +123,9 @@ impl Service {
         self.check_readiness(node, &members, to, name).await?;
         confirmed.map_err(UpgradeError::NotNow)?;
         // A member without a majority admits callers by the users that it knows. It may have learned newer ones since.
-        if let Err(refusal) = node.reader.auth().rights(caller).and_then(|rights| rights.root())
-            && !raft::mutant!("upgrade-by-old-root")
-        {
-            return Err(UpgradeError::NotNow(refusal.to_string()));
+        if *caller != Caller::Cluster && !raft::mutant!("upgrade-by-old-root") {
+            let allowed = node.reader.auth_for_callers().and_then(|users| users.rights(caller)?.root());
+            allowed.map_err(|refusal| UpgradeError::NotNow(refusal.to_string()))?;
         }
         // Otherwise the configuration before it could come back, with members that are not marked.
         if !membership.committed {
