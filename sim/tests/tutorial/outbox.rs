@@ -64,7 +64,8 @@ impl Machine for Bank {
 type Provider = BTreeMap<u64, u64>;
 
 async fn pay_out(node: &Node<Bank>, provider: &Outside<Provider>) {
-    let mut interval = tokio::time::interval(Duration::from_millis(200));
+    // When the run jumps ahead by days, this catches up with each tick. So a shorter period would take most of the run's time.
+    let mut interval = tokio::time::interval(Duration::from_secs(2));
     loop {
         interval.tick().await;
         for (id, cents) in node.read_local(|_, bank| bank.outbox.clone()) {
