@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
+use crate::tier::Tier;
+
 /// A task's error is only ever printed.
 pub(crate) type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -42,12 +44,24 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     }
     // Incremental builds only pay off the second time. Compiling a crate in one piece takes less CPU time.
     // A developer's build must stay as it is, to be shared.
-    if std::env::var("CI").is_ok_and(|value| value == "true") {
+    if builds_from_scratch() {
         command.env("CARGO_INCREMENTAL", "0");
         // The simulator's profile inherits this.
         command.env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1");
     }
+    if inlines() {
+        command.env("RUSTC_WRAPPER", root().join(".ci/inline"));
+    }
     command
+}
+
+fn builds_from_scratch() -> bool {
+    std::env::var("CI").is_ok_and(|value| value == "true")
+}
+
+/// Whether the workspace's builds go through `.ci/inline`. The full tier compiles them as a newcomer does.
+pub(crate) fn inlines() -> bool {
+    builds_from_scratch() && Tier::of_this_task() == Tier::Ci
 }
 
 /// Builds the program as the tests do, and returns its path. `cargo build` would compile its dependencies with other features.

@@ -4,19 +4,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cargo::{self, Artifact};
 use crate::runner::{Suite, Test};
-use crate::shell::{Result, Run, command, root};
+use crate::shell::{self, Result, Run, command, root};
 use crate::tier::Tier;
 use crate::{records, suites};
+
+const FUNCTIONS: &str = "compiled functions";
 
 /// What a count consists of, such as the functions of each crate.
 pub(super) type Parts = BTreeMap<String, u64>;
 
 /// The counts of a tier, by their names.
 #[derive(Default)]
-pub(super) struct Counts(pub(super) BTreeMap<String, Parts>);
+pub(super) struct Counts {
+    pub(super) by_name: BTreeMap<String, Parts>,
+    /// A count that this build cannot give. Its limit is neither judged nor moved.
+    pub(super) unknown: Option<&'static str>,
+}
+
+/// Inlining removes functions, and the limits of the first two tiers are for a build that has gone through `.ci/inline`.
+fn for_ci_build() -> Counts {
+    Counts { unknown: (!shell::inlines()).then_some(FUNCTIONS), ..Counts::default() }
+}
 
 pub(super) fn of_quick() -> Result<Counts> {
-    let mut counts = Counts::default();
+    let mut counts = for_ci_build();
     counts.add_reports(Tier::Ci, &["test"])?;
     let mut artifacts = BTreeSet::from_iter(cargo::build_tests("")?);
     // In CI, `cargo test` shares the optimised simulator, whose functions cannot be counted. So the unoptimised libraries of the
@@ -33,7 +44,7 @@ pub(super) fn of_quick() -> Result<Counts> {
 }
 
 pub(super) fn of_ci(suites: &[&Suite], steps: &[&str]) -> Result<Counts> {
-    let mut counts = Counts::default();
+    let mut counts = for_ci_build();
     counts.add_reports(Tier::Ci, steps)?;
     let mut artifacts = BTreeSet::new();
     for suite in suites {
@@ -58,11 +69,11 @@ pub(super) fn of_full(suites: &[&Suite], steps: &[&str]) -> Result<Counts> {
 
 impl Counts {
     pub(super) fn add(&mut self, name: &str, part: &str, number: u64) {
-        *self.0.entry(name.to_owned()).or_default().entry(part.to_owned()).or_default() += number;
+        *self.by_name.entry(name.to_owned()).or_default().entry(part.to_owned()).or_default() += number;
     }
 
     pub(super) fn total(&self, name: &str) -> u64 {
-        self.0.get(name).map_or(0, |parts| parts.values().sum())
+        self.by_name.get(name).map_or(0, |parts| parts.values().sum())
     }
 
     /// Adds what `testkit::count` and the simulator have written during the last run of each step.
@@ -111,7 +122,7 @@ impl Counts {
                 let part = format!("{} ({kind}, {})", artifact.target, build(artifact));
                 let all = functions(artifact)?;
                 let compiled = if is_library(artifact) { all.len() } else { all.difference(&linked).count() };
-                self.add("compiled functions", &part, compiled as u64);
+                self.add(FUNCTIONS, &part, compiled as u64);
             }
         }
         Ok(())

@@ -53,10 +53,11 @@ impl Limits {
         Ok(Self(limits.into_iter().collect()))
     }
 
-    /// Everything that has a count or a limit. What lacks one of them has 0 there.
+    /// Everything that has a count or a limit, and can be judged. What lacks one of them has 0 there.
     fn names(&self, tier: Tier, counts: &Counts) -> BTreeSet<String> {
         let limited = self.0.keys().filter(|(of, _)| *of == tier).map(|(_, name)| name);
-        limited.chain(counts.0.keys()).cloned().collect()
+        let names = limited.chain(counts.by_name.keys());
+        names.filter(|name| counts.unknown != Some(name.as_str())).cloned().collect()
     }
 
     pub(super) fn table(&self, tier: Tier, counts: &Counts) -> String {
@@ -79,7 +80,7 @@ impl Limits {
         if name == RESEEDS {
             (total > *most).then(|| format!("{above}; renew the plans with `cargo sim mutants --refresh`"))
         } else if total > *most {
-            Some(above + &grown_most(parts, &counts.0[name]))
+            Some(above + &grown_most(parts, &counts.by_name[name]))
         } else if total * 100 < most.saturating_mul(100 - SLACK_PERCENT_MAX) {
             Some(format!("{tier}: only {total} {name}; if no check was lost, lower the limit of {most}"))
         } else {
@@ -94,7 +95,7 @@ impl Limits {
                 continue;
             }
             let most = counts.total(&name) * (100 + HEADROOM_PERCENT) / 100;
-            match counts.0.get(&name) {
+            match counts.by_name.get(&name) {
                 Some(parts) => self.0.insert((tier, name), Limit { most, parts: parts.clone() }),
                 None => self.0.remove(&(tier, name)),
             };
@@ -173,6 +174,15 @@ mod tests {
             format!("{HEADER}\n{}", TEXT.replace("[ci]\n", "[ci]\ncases = 210\n"))
         );
         assert!(limits.violations(Tier::Ci, &counts).concat().contains("--refresh"));
+    }
+
+    #[test]
+    fn the_limit_of_an_unknown_count_is_neither_judged_nor_moved() {
+        let counts = Counts { unknown: Some("functions"), ..functions(600, 400) };
+        assert_eq!(violations(&counts), "");
+        let mut limits = Limits::parse(TEXT).unwrap();
+        limits.adjust(Tier::Ci, &counts);
+        assert_eq!(limits.to_string(), format!("{HEADER}\n{TEXT}"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ mod limits;
 use std::fs;
 
 use crate::runner::Suite;
-use crate::shell::Result;
+use crate::shell::{self, Result};
 use crate::tier::Tier;
 use limits::Limits;
 
@@ -33,6 +33,9 @@ pub(crate) fn run(arguments: &[String], suites: &[&Suite], steps: &[&str]) -> Re
             limits.adjust(*tier, counts);
         }
         print!("{}", limits.table(*tier, counts));
+        if let Some(name) = counts.unknown {
+            println!("{tier}: only `.ci/run` judges the {name}, because its build differs");
+        }
         violations.extend(limits.violations(*tier, counts));
     }
     if rewrites {
@@ -41,7 +44,11 @@ pub(crate) fn run(arguments: &[String], suites: &[&Suite], steps: &[&str]) -> Re
     if violations.is_empty() {
         return Ok(());
     }
-    let variable = if Tier::of_this_task() == Tier::Full { "RAFTKV_TIER=full " } else { "" };
+    let variable = match Tier::of_this_task() {
+        Tier::Full => "RAFTKV_TIER=full ",
+        _ if shell::inlines() => "CI=true ",
+        _ => "",
+    };
     Err(format!(
         "\n{}\nPay for more work with a saving. Or move these limits with `{variable}cargo xtask budget write`, in a commit of its \
          own that says why.",
