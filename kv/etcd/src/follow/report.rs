@@ -53,6 +53,9 @@ fn of_state(view: &FollowView) -> FollowReport {
     }
 }
 
+/// After this long without an answer of the source, the last known lag would mislead.
+const CONTACT_AGE_MS_MAX: u64 = 10_000;
+
 fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&str>) -> FollowReport {
     report.takes_writes &= !(report.has_source && view.state.phase == Phase::Own && view.revision <= 1);
     let (lag, failure) = (report.contact.map(|contact| contact.lag), &report.failure);
@@ -68,7 +71,15 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
         Phase::Own => {
             "this cluster is empty and takes no writes; it does not follow its source yet".to_owned()
         }
-        Phase::Following => format!("the source takes writes; this cluster follows it{behind}"),
+        Phase::Following => match report.contact {
+            Some(SourceContact { age_ms, .. }) if age_ms > CONTACT_AGE_MS_MAX => {
+                format!("this cluster follows its source, but has not reached it for {} s", age_ms / 1_000)
+            }
+            None if !report.problems.is_empty() => {
+                "this cluster follows its source, but has not reached it yet".to_owned()
+            }
+            _ => format!("the source takes writes; this cluster follows it{behind}"),
+        },
         Phase::Cutting(_) => "a switch to this cluster is under way".to_owned(),
         Phase::Mirroring => {
             format!("this cluster takes writes; the source is kept current for the way back{behind}")

@@ -26,12 +26,21 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const BOTH_EMPTY: &str = "the source is empty and has a source itself; run `raftkv promote` there, or start the side that is to take \
     writes without --source until it has a key";
 
+const SOURCE_IS_EMPTY_STANDBY: &str = "the source is a standby without a key, and this cluster follows once it has one. If this cluster is \
+    its primary, start it without --source until it has a key";
+
 const SOURCE_WAS_CUT: &str = "a cluster of raftkv has taken over from the source, so the source may lack writes; give --source the \
     addresses of that cluster, or of its fronts";
 
 /// Whether a cluster of raftkv is empty, and waits for a source of its own.
 pub(super) const fn awaits_source(report: &FollowReport) -> bool {
     report.has_source && report.turn == 0 && report.revision == 1 && report.fenced_by == 0
+}
+
+/// Whether a cluster of raftkv follows a source, and has no key yet. Its source may be the empty cluster that asks. If that followed it in
+/// turn, neither would ever take a write.
+fn is_empty_standby(report: &FollowReport) -> bool {
+    report.phase == "following" && report.revision == 1 && !raft::mutant!("empty-standby-followed")
 }
 
 impl Session {
@@ -85,6 +94,9 @@ impl Follower {
                 }
                 (None, Some(report)) if awaits_source(&report) => {
                     return Err(BOTH_EMPTY.into());
+                }
+                (None, Some(report)) if is_empty_standby(&report) => {
+                    return Err(SOURCE_IS_EMPTY_STANDBY.into());
                 }
                 (None, _) => {
                     leases::expect_no_mark(&session).await?;

@@ -11,11 +11,13 @@ use super::clients::{put, revision};
 use super::sites::{ALL, NEW, OLD, name};
 use super::{Operator, PASSES, ROUNDS};
 use crate::report::Failure;
+use crate::simulation::SECOND;
 
 const FORCED: &str = "a forced promotion keeps to its plan";
 const HOLDS: &str = "a front that has missed a forced promotion stops at the mark";
 const REPORTED: &str = "the writes that a forced promotion leaves in the source are reported";
 const OPENS: &str = "one of two empty sites can be promoted";
+const STAYS_PRIMARY: &str = "an empty site does not follow its own standby";
 
 /// The last revision of the source that a plan promises to keep.
 fn stated_revision(plan: &str) -> Option<u64> {
@@ -126,6 +128,24 @@ impl Operator {
         ALL.for_each(|host| self.sites.restart_with_source(host));
         self.force(OLD, OPENS).await?;
         self.wait_for_phase(NEW, &["following"]).await.map(drop)
+    }
+
+    /// The old site gets its standby as a source before it has a key, one member at a time. The operator then takes that back.
+    pub(super) async fn name_standby_too_early(&mut self) -> Result<(), Failure> {
+        self.note("the old site is empty, and gets its standby as its source");
+        NEW.for_each(|host| self.sites.start(host));
+        self.wait_for_phase(NEW, &["following"]).await?;
+        for host in OLD {
+            self.sites.restart_with_source(host);
+            // In this time, a member with the source takes the leadership, while one without it still answers the standby.
+            self.pass(10 * SECOND).await?;
+        }
+        OLD.for_each(|host| self.sites.restart_without_source(host));
+        self.until(STAYS_PRIMARY, async |this| {
+            let report = this.report(OLD).await?;
+            if report.takes_writes { Ok(()) } else { Err(report.summary) }
+        })
+        .await
     }
 
     /// Repeats `raftkv promote --accept-loss` until the site takes writes.

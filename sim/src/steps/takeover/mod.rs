@@ -136,6 +136,8 @@ impl Operator {
         OLD.for_each(|host| self.sites.start(host));
         if !self.sites.layout.has_fronts && self.draws("two empty sites", 100) {
             Box::pin(self.promote_empty_site()).await?;
+        } else if !self.sites.layout.has_fronts && self.draws("a source for the empty primary", 100) {
+            Box::pin(self.name_standby_too_early()).await?;
         }
         self.fill().await?;
         self.finish_upgrade().await?;

@@ -198,6 +198,12 @@ impl Sites {
         self.start(host);
     }
 
+    pub(super) fn restart_without_source(&self, host: usize) {
+        self.stop(host);
+        self.state.lock().1[host].has_source = false;
+        self.start(host);
+    }
+
     /// Cuts the links between a machine and some others, in both directions.
     pub(super) fn separate(&self, host: usize, others: Range<usize>) {
         for other in others.filter(|other| *other != host) {

@@ -95,7 +95,10 @@ pub(super) enum Obstacle {
     )]
     SourceHasOtherUsers,
     /// With the source's own summary.
-    #[error("the source takes no writes itself: {0}")]
+    #[error(
+        "the source takes no writes itself; if another site does, restart the members with that site first in --source. The source \
+        says of itself: {0}"
+    )]
     SourceTakesNoWrites(String),
     #[error("the source has a way back itself; run `raftkv cut finish` there first")]
     SourceHasWayBack,
