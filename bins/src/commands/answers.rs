@@ -7,10 +7,12 @@ use etcd::proto::raftkvpb::condition_client::ConditionClient;
 use futures_util::future::join_all;
 use kv::client::{Client, ClientError};
 use kv::wire::NodeReport;
+use raft::clock::{self, RealClock};
 use raft::core::RoleName;
 
 use crate::cli::GlobalArgs;
 use crate::commands::login::channel;
+use crate::commands::{client, process_seed};
 use crate::failure::Failure;
 
 /// How long an endpoint may take to name its cluster.
@@ -62,12 +64,20 @@ pub(crate) async fn endpoints_of_one_cluster(
     Ok(found.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
-/// Fails if two endpoints name different clusters. It does not wait for a slow one, which may be the hung member that is to be removed.
+/// Fails if two endpoints name different clusters, or are two sides of one. It does not wait for a slow one, which may be the hung member
+/// that is to be removed.
 pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failure> {
-    if global.endpoints.len() > 1 {
-        endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;
+    if global.endpoints.len() < 2 {
+        return Ok(());
     }
-    Ok(())
+    let prompt = endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;
+    let client = client(global, process_seed())?;
+    let ask_one = |endpoint| clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask(&client, endpoint));
+    let in_time = join_all(prompt.chunks(1).map(ask_one)).await.into_iter().filter_map(Result::ok);
+    match second_leader(&Vec::from_iter(in_time.flatten())) {
+        Some(finding) => Err(Failure::NotDone(format!("{finding}. Nothing was done"))),
+        None => Ok(()),
+    }
 }
 
 /// Whether an endpoint is another name for a node that has answered. All nodes that wait for an id report 0.
@@ -99,4 +109,16 @@ pub(crate) async fn ask(client: &Client, endpoints: &[String]) -> Vec<Answer> {
 pub(crate) fn leader(answers: &[Answer]) -> Option<&NodeReport> {
     let reports = answers.iter().filter_map(|a| a.report.as_ref().ok());
     reports.filter(|r| r.role == RoleName::Leader).max_by_key(|r| r.term)
+}
+
+/// A deposed leader steps down by itself. One that takes itself for the only voter never does.
+pub(crate) fn second_leader(answers: &[Answer]) -> Option<String> {
+    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    let leaders = Vec::from_iter(reports.filter(|report| report.role == RoleName::Leader));
+    let alone = leaders.iter().find(|report| report.voters == [report.id])?.id;
+    let other = leaders.iter().find(|report| report.id != alone)?.id;
+    Some(format!(
+        "split brain: node {alone} leads as the only voter, beside node {other}. Its disk is probably from before the others joined. \
+         Stop it, and keep its files: `raftkv conflict` shows the writes that only it has"
+    ))
 }

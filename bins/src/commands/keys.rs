@@ -9,6 +9,7 @@ use kv::client::{Client, ClientOptions, Consistency, Done, Writer};
 use kv::command::{DeleteRange, KeyRange, Operation, OperationResult, Put, Range};
 use serde_json::{Value, json};
 
+use super::answers::refuse_two_clusters;
 use super::{REFUSED_TIMEOUT, client, client_with, process_seed, yes_if};
 use crate::cli::{
     CompactArgs, DelArgs, GetArgs, GlobalArgs, PutArgs, RangeArgs, ReadArgs, TxnArgs, WriteArgs,
@@ -177,6 +178,7 @@ pub(crate) async fn txn(args: TxnArgs, global: &GlobalArgs) -> Result<ExitCode, 
 }
 
 pub(crate) async fn compact(args: CompactArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
+    refuse_two_clusters(global).await?;
     let operation = Operation::Compact { revision: args.revision };
     let done = operate(global, WriteArgs { exactly_once: false }, operation).await?;
     if global.json {

@@ -12,7 +12,7 @@ use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, leader};
+use crate::commands::answers::{Answer, leader, second_leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint};
 use crate::commands::member::{Names, lease_json, lease_text};
@@ -91,18 +91,6 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
         && fronts.iter().all(|front| front.problems.is_empty());
     let has_problem = condition::has_damage(&conditions) || !all_store_writes(answers, &health);
     Ok(yes_if(reaches_source && has_leader && has_majority && all_answer && is_one_cluster && !has_problem))
-}
-
-/// A deposed leader steps down by itself. One that takes itself for the only voter never does.
-fn second_leader(answers: &[Answer]) -> Option<String> {
-    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-    let leaders = Vec::from_iter(reports.filter(|report| report.role == RoleName::Leader));
-    let alone = leaders.iter().find(|report| report.voters == [report.id])?.id;
-    let other = leaders.iter().find(|report| report.id != alone)?.id;
-    Some(format!(
-        "split brain: node {alone} leads as the only voter, beside node {other}. Its disk is probably from before the others joined. \
-         Stop it, and keep its files: `raftkv conflict` shows the writes that only it has"
-    ))
 }
 
 /// A member whose log takes nothing cannot even store a new term. It then does not answer the leader, and is missing from `health`.
@@ -484,6 +472,15 @@ mod tests {
     fn report(id: u64, role: RoleName, term: u64) -> Answer {
         let report = NodeReport { id, role, term, log_bytes: 64 << 20, ..NodeReport::default() };
         Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
+    }
+
+    #[test]
+    fn only_a_second_leader_that_is_its_own_majority_is_a_split_brain() {
+        let mut answers = [report(1, RoleName::Leader, 2), report(2, RoleName::Leader, 5)];
+        assert_eq!(second_leader(&answers), None);
+        answers[0].report.as_mut().unwrap().voters = vec![1];
+        assert!(second_leader(&answers).unwrap().contains("node 1 leads as the only voter, beside node 2"));
+        assert_eq!(second_leader(&answers[..1]), None);
     }
 
     #[test]

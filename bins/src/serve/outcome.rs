@@ -56,9 +56,10 @@ fn cluster_exists(name: &str, how_to_add: &str, other: &str, config: &NodeConfig
         return Failure::NotDone(format!(
             "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}, and may have later writes. To keep those, empty \
              this directory. If you have the files that this member last ran with, and not an older copy, put them back and start it; \
-             otherwise {how_to_add}. If that cluster has lost its majority for good, run `raftkv recover` there first. \
-             To go on with the backup instead, stop all members, move their files elsewhere, \
-             and restore each of them. Then give all the same list of members: one that lists only itself starts alone"
+             otherwise {how_to_add}. If that cluster has lost its majority for good, it may be older than the backup: compare its \
+             revision in `raftkv status` with that of `raftkv snapshot status FILE`, and only if it is newer, run `raftkv recover` there \
+             first. To go on with the backup instead, stop all members, move their files elsewhere, and restore each of them. Then give \
+             all the same list of members: one that lists only itself starts alone"
         ));
     }
     Failure::NotDone(format!(

@@ -36,7 +36,12 @@ fn of_two_clusters_status_shows_the_larger_and_leaves_the_choice_to_a_person() {
         assert!(text.contains("A person must choose"), "{text}");
     }
     let file = pods.dir.path().join("backup");
-    for command in [&["member", "list"][..], &["snapshot", "save", file.to_str().unwrap()]] {
+    for command in [
+        &["member", "list"][..],
+        &["leader", "transfer"],
+        &["compact", "1"],
+        &["snapshot", "save", file.to_str().unwrap()],
+    ] {
         // On a busy machine, an endpoint can be too slow to be compared.
         pods.wait("the command is refused", || {
             let _ = std::fs::remove_file(&file);

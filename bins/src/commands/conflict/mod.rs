@@ -203,10 +203,9 @@ struct Situation {
 }
 
 /// How a site becomes a standby. With any of the flags to remove, it would take writes, or form no cluster.
-const AS_STANDBY: &str = "Start the emptied members with one list of their own site, and the other site as --source. \
-    First remove --restore, --cluster-id, \
-    --guard-backups, --join, --initial-cluster-state existing, --force-new-cluster and --root-password-file, also from their \
-    configuration files and environment.";
+const AS_STANDBY: &str = "Start the emptied members with the same list of members, which names only their site, and with the other \
+    site as --source. First remove --restore, --cluster-id, --guard-backups, --join, --initial-cluster-state existing, \
+    --force-new-cluster and --root-password-file, also from their configuration files and environment.";
 
 const RESTART_CLIENTS: &str = "Either way, restart the clients of the side that you give up. The side that you keep may reuse revisions \
     that they have seen, and their watches would then skip writes without an error.";
@@ -253,7 +252,8 @@ fn advice(dir: &Path, Situation { differs, is_held, is_recovered }: Situation) -
         lines.push(RESTART_CLIENTS.to_owned());
     }
     if is_held {
-        lines.push(format!("If the other side is gone for good, delete {file} and start this member."));
+        lines.push(format!("If all members of the other side are gone for good, delete {file} and start this member. Never do that with a copy of a \
+             member's directory while another member of its cluster is left: together they could lose acknowledged writes."));
     }
     lines.join("\n")
 }
