@@ -115,9 +115,14 @@ fn only_a_caller_who_is_root_by_the_newest_users_finishes_an_upgrade() {
     run(async {
         let mut cluster = Cluster::of([V4, V3, V4]).await;
         cluster.reaches(V3).await;
+        // A new cluster raises its version by itself. That must be over before member 2 supports a newer one.
+        for id in [1, 2, 3] {
+            drop(cluster.node(id).server.service.founding.lock().await);
+        }
         cluster.restart(2, V4).await;
         let anonymous = Api::new(&cluster.node(1).server.service);
         super::tokens::enable_users(&anonymous).await;
+        assert_eq!(cluster.node(1).reader().cluster_version(), V3);
         let refused = crate::internal::finish_upgrade_for_caller(&anonymous).await;
         assert_eq!(refused, Err(UpgradeError::NotNow(AuthError::UserEmpty.to_string())));
         assert_eq!(cluster.node(1).finish_upgrade().await, Ok(V4));
