@@ -29,6 +29,8 @@ impl Cluster {
     fn setup(&self, id: u64) -> NodeSetup {
         let mut setup = setup(self.dir.path(), id, 3);
         setup.kv.store = StoreKind::Sled(SledOptions::new(&setup.kv.dir));
+        // Without one, a leader takes no requests from the other members.
+        setup.server.front_end = Some(Arc::new(|_: Api| Arc::new(Page) as Arc<dyn FrontEnd>));
         setup
     }
 
