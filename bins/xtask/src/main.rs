@@ -65,17 +65,19 @@ const fn suite(name: &'static str, suite: &'static Suite, about: &'static str) -
 /// The stages begin one after the other, and the lanes of a stage run side by side. A lane names its steps.
 type Schedule = &'static [&'static [(Priority, &'static str)]];
 
-/// Tests with real timeouts have the only normal lane of their stage, so nothing competes with them for a core. The idle lanes use the
-/// cores while those tests sleep, and replace no program that a test runs.
+/// Tests with real timeouts never meet a build that takes both cores at normal priority. The idle lane uses the cores while those tests
+/// sleep, and replaces no program that they run.
 const CI: Schedule = &[
     &[(Normal, "format tidy")],
     &[
-        (Normal, "build features releases"),
+        // All of these hold cargo's lock on the normal build, which each later step needs for a moment.
+        (Normal, "build features releases lint docs api generated"),
         (Normal, "tools go scripts"),
         (Idle, "sim-build sim-units sim-lint sweeps bug-plans"),
     ],
-    // The lints hold cargo's lock on the normal build. `library` seldom needs it.
-    &[(Normal, "library units processes bug-tests"), (Idle, "lint docs api generated")],
+    &[(Normal, "units processes")],
+    // With a planted bug, many tests wait until their patience ends. `library` computes meanwhile.
+    &[(Normal, "bug-tests"), (Normal, "library")],
     // `page` and `test` wait for cargo's lock on the simulator's build, so they come last.
     &[(Normal, "smoke replace-etcd upgrade helm clients takeover robustness etcd-e2e page test")],
     &[(Normal, "tiers"), (Normal, "budget")],

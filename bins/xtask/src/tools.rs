@@ -89,8 +89,8 @@ pub(crate) fn go(line: &str) -> Result<Command> {
     let mut command = command(line);
     command.path_from(&dir).env("CGO_ENABLED", "0");
     // The suites take far longer to compile than to run. So there is no inlining and no debug information, and the compiler
-    // collects its garbage less often.
-    command.env("GOFLAGS", "'-gcflags=all=-l -dwarf=false' -ldflags=-w").env("GOGC", "400");
+    // uses one thread for a package, and collects its garbage less often.
+    command.env("GOFLAGS", "'-gcflags=all=-l -dwarf=false -c=1' -ldflags=-w").env("GOGC", "400");
     Ok(command)
 }
 
