@@ -65,7 +65,7 @@ const fn suite(name: &'static str, suite: &'static Suite, about: &'static str) -
 /// The stages begin one after the other, and the lanes of a stage run side by side. A lane names its steps.
 type Schedule = &'static [&'static [(Priority, &'static str)]];
 
-/// Tests with real timeouts never meet a build that takes both cores at normal priority. The idle lane uses the cores while those tests
+/// Tests with real timeouts never meet a long build at normal priority. The idle lane uses the cores while those tests
 /// sleep, and replaces no program that they run.
 const CI: Schedule = &[
     &[(Normal, "format tidy")],
@@ -76,7 +76,7 @@ const CI: Schedule = &[
         (Idle, "sim-build sim-units sim-lint sweeps bug-plans"),
     ],
     &[(Normal, "units processes")],
-    // With a planted bug, many tests wait until their patience ends. `library` computes meanwhile.
+    // With a planted bug, many tests wait until their patience ends. `library` compiles and simulates meanwhile, at low priority.
     &[(Normal, "bug-tests"), (Normal, "library")],
     // `page` and `test` wait for cargo's lock on the simulator's build, so they come last.
     &[(Normal, "smoke replace-etcd upgrade helm clients takeover robustness etcd-e2e page test")],

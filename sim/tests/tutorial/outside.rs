@@ -76,7 +76,9 @@ impl Crate {
     /// Runs a command. Returns whether it succeeded, and its output.
     pub(crate) fn shell(&self, line: &str) -> (bool, String) {
         println!("$ {line}");
-        let output = self.command(line).output().unwrap();
+        // Builds and simulations leave the cores to tests with real timeouts.
+        let priority = if line.contains("cargo ") { "renice 19 $$ > /dev/null; " } else { "" };
+        let output = self.command(&format!("{priority}{line}")).output().unwrap();
         let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
         println!("{}", text.concat());
         (output.status.success(), text.concat())
