@@ -117,6 +117,32 @@ fn the_age_of_the_newest_backup_survives_a_restart_and_failures_are_counted() {
     }));
     std::fs::remove_file(&dir).unwrap();
     run(eventually("backups go on", || async { !backups(dir.as_ref()).is_empty() }));
+
+    expect_no_backup_from_an_old_disk(&mut node, &dir);
+}
+
+/// The member's disk is put back to a time before its newest backup.
+fn expect_no_backup_from_an_old_disk(node: &mut Single, dir: &str) {
+    let flags = ["--backup-dir", dir, "--backup-interval", "1s", "--backup-keep", "1"];
+    let (data, old) = (node.path("data"), node.path("old"));
+    node.kill();
+    testkit::files::copy_folder(data.as_ref(), old.as_ref());
+    node.start(&flags);
+    // More entries than a start writes by itself.
+    for _ in 0..20 {
+        assert_eq!(node.post("kv/put", "", r#"{"key": "aw=="}"#).status, 200);
+    }
+    let has_last_put = |file: &String| status(file)["revision"] == 21;
+    run(eventually("a backup has the puts", || async { backups(dir.as_ref()).iter().any(has_last_put) }));
+    node.kill();
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(old, data).unwrap();
+
+    node.start(&flags);
+    let has_tried = || ["saved a backup", "has later entries"].iter().any(|text| node.log().contains(text));
+    run(eventually("a backup is due", || async { has_tried() }));
+    assert!(!node.log().contains("saved a backup"), "{}", node.log());
+    assert!(backups(dir.as_ref()).iter().any(has_last_put));
 }
 
 #[test]

@@ -70,11 +70,12 @@ pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failu
     if global.endpoints.len() < 2 {
         return Ok(());
     }
-    let prompt = endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;
+    let responsive = endpoints_of_one_cluster(global, IDENTITY_TIMEOUT).await?;
     let client = client(global, process_seed())?;
+    // Each endpoint has its own timeout, so that a slow one does not hide the others' answers.
     let ask_one = |endpoint| clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask(&client, endpoint));
-    let in_time = join_all(prompt.chunks(1).map(ask_one)).await.into_iter().filter_map(Result::ok);
-    match second_leader(&Vec::from_iter(in_time.flatten())) {
+    let in_time = join_all(responsive.chunks(1).map(ask_one)).await.into_iter().filter_map(Result::ok);
+    match lone_leader(&Vec::from_iter(in_time.flatten())) {
         Some(finding) => Err(Failure::NotDone(format!("{finding}. Nothing was done"))),
         None => Ok(()),
     }
@@ -111,12 +112,26 @@ pub(crate) fn leader(answers: &[Answer]) -> Option<&NodeReport> {
     reports.filter(|r| r.role == RoleName::Leader).max_by_key(|r| r.term)
 }
 
-/// A deposed leader steps down by itself. One that takes itself for the only voter never does.
-pub(crate) fn second_leader(answers: &[Answer]) -> Option<String> {
-    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-    let leaders = Vec::from_iter(reports.filter(|report| report.role == RoleName::Leader));
-    let alone = leaders.iter().find(|report| report.voters == [report.id])?.id;
-    let other = leaders.iter().find(|report| report.id != alone)?.id;
+/// Whether `other` cannot be in the cluster whose only voter is `alone`. That voter would lead it, and would have every committed entry.
+fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
+    match other.leader {
+        Some(leader) => leader != alone.id,
+        None => other.voters.len() > 1 && other.commit > alone.last,
+    }
+}
+
+/// Finds a leader that takes itself for the only voter, beside the rest of its cluster. Unlike a deposed leader, it never steps down.
+pub(crate) fn lone_leader(answers: &[Answer]) -> Option<String> {
+    let reports = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    let alone = reports().find(|report| report.role == RoleName::Leader && report.voters == [report.id])?;
+    let other = reports().find(|other| is_on_other_side(alone, other))?;
+    if other.voters == [other.id] {
+        return Some(format!(
+            "split brain: nodes {} and {} each lead as the only voter. `raftkv conflict` shows the writes that only one of them has",
+            alone.id, other.id
+        ));
+    }
+    let (alone, other) = (alone.id, other.id);
     Some(format!(
         "split brain: node {alone} leads as the only voter, beside node {other}. Its disk is probably from before the others joined. \
          Stop it, and keep its files: `raftkv conflict` shows the writes that only it has"

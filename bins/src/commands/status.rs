@@ -12,7 +12,7 @@ use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, leader, second_leader};
+use crate::commands::answers::{Answer, leader, lone_leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint};
 use crate::commands::member::{Names, lease_json, lease_text};
@@ -74,7 +74,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             .iter()
             .flat_map(fronts::lines)
             .try_for_each(|line| print(terminal::message(&line).as_bytes()))?;
-        if let Some(line) = second_leader(answers) {
+        if let Some(line) = lone_leader(answers) {
             print(line.as_bytes())?;
         }
         if leader(answers).is_none() {
@@ -86,7 +86,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
     let is_one_cluster =
-        others.is_empty() && condition::displaced(&conditions).is_empty() && second_leader(answers).is_none();
+        others.is_empty() && condition::displaced(&conditions).is_empty() && lone_leader(answers).is_none();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty())
         && fronts.iter().all(|front| front.problems.is_empty());
     let has_problem = condition::has_damage(&conditions) || !all_store_writes(answers, &health);
@@ -475,12 +475,26 @@ mod tests {
     }
 
     #[test]
-    fn only_a_second_leader_that_is_its_own_majority_is_a_split_brain() {
-        let mut answers = [report(1, RoleName::Leader, 2), report(2, RoleName::Leader, 5)];
-        assert_eq!(second_leader(&answers), None);
-        answers[0].report.as_mut().unwrap().voters = vec![1];
-        assert!(second_leader(&answers).unwrap().contains("node 1 leads as the only voter, beside node 2"));
-        assert_eq!(second_leader(&answers[..1]), None);
+    fn an_only_voter_beside_another_leader_or_a_longer_log_is_a_split_brain() {
+        let node = |id, leader: Option<u64>, voters: &[u64], index| {
+            let role = if leader == Some(id) { RoleName::Leader } else { RoleName::Follower };
+            let voters = voters.to_vec();
+            let report =
+                NodeReport { id, role, leader, voters, commit: index, last: index, ..NodeReport::default() };
+            Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
+        };
+        let beside_only_voter = |other| lone_leader(&[node(1, Some(1), &[1], 10), other]);
+        for leader in [Some(2), Some(3), None] {
+            let finding = beside_only_voter(node(2, leader, &[2, 3, 4], 20)).unwrap();
+            assert!(finding.contains("node 1 leads as the only voter, beside node 2"), "{finding}");
+        }
+        assert!(
+            beside_only_voter(node(2, Some(2), &[2], 20)).unwrap().contains("each lead as the only voter")
+        );
+        let (promoted, removed) = (node(2, Some(1), &[1, 2], 11), node(2, None, &[1, 2], 9));
+        assert_eq!((beside_only_voter(promoted), beside_only_voter(removed)), (None, None));
+        let (deposed, successor) = (node(1, Some(1), &[1, 2, 3], 10), node(2, Some(2), &[1, 2, 3], 20));
+        assert_eq!(lone_leader(&[deposed, successor]), None);
     }
 
     #[test]

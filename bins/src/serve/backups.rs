@@ -5,7 +5,8 @@
 //! save one backup per interval together, whichever of them run.
 //!
 //! Only files that a schedule of this cluster has written are counted and removed. A cluster that starts empty after a
-//! disaster must not push out the backups of the lost one. For the same reason, a backup that lacks a value removes none.
+//! disaster must not push out the backups of the lost one. For the same reason, a backup that lacks a value removes none, and an
+//! only voter whose state is older than a backup saves none.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -20,6 +21,7 @@ use kv::command::{Response, Revision};
 use kv::server::{BackupState, Node};
 use raft::blocking::{Blocking, RealBlocking, Worker, run_on};
 use raft::clock::{self, Clock, Monotonic, RealClock};
+use raft::core::{Configuration, SnapshotMeta};
 use raft::datadir;
 use raft::disk::remove::{self, Replacement};
 use raft::disk::{Disk, RealDisk, SharedDisk};
@@ -235,6 +237,7 @@ impl Backups {
             let (file, raft) = (raft.snapshot().await.map_err(failed)?, raft.clone());
             let data_disk = self.data_disk.clone();
             let save = move |folder: &Folder| {
+                folder.expect_none_ahead_of(&file.meta)?;
                 folder.expect_room_for_writes(&data_disk, &raft, file.bytes)?;
                 let (path, Verified { revision, lost }) = folder.save(&raft, &file, saved_at)?;
                 tracing::info!(file = %path.display(), revision, "saved a backup");
@@ -359,6 +362,24 @@ impl Folder {
         Ok(Some(lock))
     }
 
+    /// An only voter cannot notice by itself that it runs on an old disk. Its backups would push out those with the newer writes.
+    fn expect_none_ahead_of(&self, own: &SnapshotMeta) -> Result<(), Failure> {
+        if own.configuration.voters.len() > 1 || raft::mutant!("old-disk-evicts-backups") {
+            return Ok(());
+        }
+        let disk = Arc::new(RealDisk) as SharedDisk;
+        for (_, path) in self.list()?.into_iter().rev() {
+            if open_backup(&disk, &path).is_ok_and(|(backup, _)| is_ahead(&backup.meta, own)) {
+                return Err(failed(format!(
+                    "{} has entries that this member lacks, so it probably runs on an old disk. If its cluster runs elsewhere, stop this \
+                     member. To go on with its data instead, move the backups to another directory",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// On the disk of the data, a backup must not take the space that writes and deletes need.
     fn expect_room_for_writes(
         &self,
@@ -415,6 +436,18 @@ impl Folder {
     }
 }
 
+/// Whether a backup has entries that a new snapshot of its cluster lacks. The indexes show that only until the old disk has taken enough
+/// writes. A voter that the snapshot has never known shows it for good.
+fn is_ahead(backup: &SnapshotMeta, snapshot: &SnapshotMeta) -> bool {
+    let Configuration { nodes, removed, .. } = &snapshot.configuration;
+    backup.last.index > snapshot.last.index
+        || backup
+            .configuration
+            .voters
+            .iter()
+            .any(|voter| !nodes.contains_key(voter) && !removed.contains(voter))
+}
+
 struct Verified {
     revision: Revision,
     /// The keys whose current values the backup lacks.
@@ -430,4 +463,30 @@ fn verify(path: &Path) -> Result<Verified, Failure> {
     versions.try_for_each(|version| version.map(drop)).map_err(in_file)?;
     let lost = versions.lost().iter().filter(|version| version.is_current).cloned().collect();
     Ok(Verified { revision: state.revision, lost })
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::core::{Index, LogId, Member, NodeId, Term};
+
+    use super::*;
+
+    fn meta(index: u64, voters: &[u64], removed: &[u64]) -> SnapshotMeta {
+        let configuration = Configuration {
+            voters: voters.iter().copied().map(NodeId).collect(),
+            nodes: voters.iter().map(|id| (NodeId(*id), Member::at("peer"))).collect(),
+            removed: removed.iter().copied().map(NodeId).collect(),
+            ..Configuration::default()
+        };
+        SnapshotMeta { last: LogId { index: Index(index), term: Term(1) }, configuration }
+    }
+
+    #[test]
+    fn a_backup_is_ahead_if_it_has_a_later_entry_or_an_unknown_voter() {
+        assert!(is_ahead(&meta(11, &[1], &[]), &meta(10, &[1], &[])));
+        assert!(!is_ahead(&meta(10, &[1], &[]), &meta(10, &[1], &[])));
+        let of_three = meta(50, &[1, 2, 3], &[]);
+        assert!(is_ahead(&of_three, &meta(99, &[1], &[])), "the old disk has taken writes");
+        assert!(!is_ahead(&of_three, &meta(99, &[1], &[2, 3])), "the cluster has shrunk");
+    }
 }

@@ -52,9 +52,13 @@ impl Single {
         self.process = Some(process);
     }
 
+    pub(crate) fn kill(&mut self) {
+        self.process = None;
+    }
+
     /// Stops the node, and starts another process without waiting for it.
     pub(crate) fn spawn(&mut self, command: &mut Command, flags: &[&str]) -> Process {
-        self.process = None;
+        self.kill();
         command.args(["--stop-with-stdin", "--data-dir", &self.path("data")]);
         for (flag, address) in [
             ("listen-client-urls", &self.client),
