@@ -243,13 +243,8 @@ fn a_copy_that_cannot_log_in_refuses_strangers() {
     expect(&first, "put k 1", 0, "");
     let mut copy = Single::started(&[&source(&first)]);
     wait_for(&copy, "status", "the hashes were equal");
-    for (method, request) in [
-        ("user/add", r#"{"name": "root", "password": "p"}"#),
-        ("user/grant", r#"{"user": "root", "role": "root"}"#),
-        ("enable", "{}"),
-    ] {
-        assert_eq!(first.post(&format!("auth/{method}"), "", request).status, 200, "{method}");
-    }
+    expect_no_unlocking_by(&first);
+    enable_authentication(&first);
     let read = || copy.post("kv/range", "", r#"{"key": "aw==", "serializable": true}"#).body;
     run(eventually("the copy refuses", || ready(read().contains("user name is empty"))));
     wait_for(&copy, "status", "--source-user");
@@ -267,6 +262,30 @@ fn a_copy_that_cannot_log_in_refuses_strangers() {
     let refusal = "until this cluster has the users of its source";
     assert!(empty_copy.post("cluster/member/add", "", &learner).body.contains(refusal));
     expect(&empty_copy, &format!("member add 2={0},{0} --learner --wait 0", empty_copy.spare), 2, refusal);
+}
+
+/// The password of `root` is `p`.
+fn enable_authentication(node: &Single) {
+    for (method, request) in [
+        ("user/add", r#"{"name": "root", "password": "p"}"#),
+        ("user/grant", r#"{"user": "root", "role": "root"}"#),
+        ("enable", "{}"),
+    ] {
+        assert_eq!(node.post(&format!("auth/{method}"), "", request).status, 200, "{method}");
+    }
+}
+
+/// An empty cluster with authentication gets `open`, which has none, as its source.
+fn expect_no_unlocking_by(open: &Single) {
+    let mut locked = Single::started(&[]);
+    enable_authentication(&locked);
+    locked.start(&[&source(open)]);
+    let is_refused =
+        || ask(&locked, "status").1.contains("this cluster has authentication, and the source has none");
+    run(eventually("it has decided", || {
+        ready(is_refused() || locked.log().contains("following the source"))
+    }));
+    assert!(is_refused(), "{}", locked.log());
 }
 
 /// `locked` has authentication, and is at a wrong address in the `--source` of an open copy.

@@ -76,7 +76,7 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
                 format!("this cluster follows its source, but has not reached it for {} s", age_ms / 1_000)
             }
             None if !report.problems.is_empty() => {
-                "this cluster follows its source, but has not reached it yet".to_owned()
+                "this cluster follows its source, and its lag is unknown".to_owned()
             }
             _ => format!("the source takes writes; this cluster follows it{behind}"),
         },

@@ -23,11 +23,13 @@ const LEASE_POLLS: u64 = 5;
 /// A leader that has not reached the source for this long looks for a member that does.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-const BOTH_EMPTY: &str = "the source is empty and has a source itself; run `raftkv promote` there, or start the side that is to take \
-    writes without --source until it has a key";
+const BOTH_EMPTY: &str = "the source is empty and has a source itself; start the side that is to take writes without --source until it has a key";
 
 const SOURCE_IS_EMPTY_STANDBY: &str = "the source is a standby without a key, and this cluster follows once it has one. If this cluster is \
     its primary, start it without --source until it has a key";
+
+const ADVICE_FOR_OWN_USERS: &str = "If this cluster is the primary, start it without --source until it has a key. If it is to become a copy, \
+    start it with empty data directories";
 
 const SOURCE_WAS_CUT: &str = "a cluster of raftkv has taken over from the source, so the source may lack writes; give --source the \
     addresses of that cluster, or of its fronts";
@@ -100,6 +102,7 @@ impl Follower {
                 }
                 (None, _) => {
                     leases::expect_no_mark(&session).await?;
+                    self.expect_no_loss_of_users(&session).await?;
                     true
                 }
             };
@@ -110,6 +113,25 @@ impl Follower {
             }
             self.sleep(POLL_PAUSE / 4).await;
         }
+    }
+
+    /// Following replaces this cluster's users by the source's. A primary that gets `--source` before its first key must not lose its users
+    /// to an empty site, and no cluster may lose its authentication.
+    async fn expect_no_loss_of_users(&self, source: &Session) -> Result<(), Problem> {
+        let own = self.api.access().auth_of_member().await.map_err(|error| error.to_string())?;
+        let has_users = !own.users().is_empty();
+        if has_users && source.revision == 1 && !raft::mutant!("empty-source-erases-users") {
+            return Err(
+                format!("this cluster has users, and the source has no key. {ADVICE_FOR_OWN_USERS}").into()
+            );
+        }
+        if own.is_enabled() && !source.has_authentication().await? && !raft::mutant!("open-source-unlocks") {
+            return Err(format!(
+                "this cluster has authentication, and the source has none. {ADVICE_FOR_OWN_USERS}"
+            )
+            .into());
+        }
+        Ok(())
     }
 
     /// A member of a source that is empty, and has a source itself. That may be this cluster. It answers no linearizable read then,

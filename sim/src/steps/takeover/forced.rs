@@ -9,7 +9,7 @@ use kv::backup::REVISION_BUMP;
 
 use super::clients::{put, revision};
 use super::sites::{ALL, NEW, OLD, name};
-use super::{Operator, PASSES, ROUNDS};
+use super::{Operator, PASSES, ROUNDS, SUCCEEDS};
 use crate::report::Failure;
 use crate::simulation::SECOND;
 
@@ -18,6 +18,7 @@ const HOLDS: &str = "a front that has missed a forced promotion stops at the mar
 const REPORTED: &str = "the writes that a forced promotion leaves in the source are reported";
 const OPENS: &str = "one of two empty sites can be promoted";
 const STAYS_PRIMARY: &str = "an empty site does not follow its own standby";
+const KEEPS_USERS: &str = "a site with users does not follow an empty one";
 
 /// The last revision of the source that a plan promises to keep.
 fn stated_revision(plan: &str) -> Option<u64> {
@@ -130,18 +131,36 @@ impl Operator {
         self.wait_for_phase(NEW, &["following"]).await.map(drop)
     }
 
-    /// The old site gets its standby as a source before it has a key, one member at a time. The operator then takes that back.
+    /// The old site gets its standby as a source before it has a key.
     pub(super) async fn name_standby_too_early(&mut self) -> Result<(), Failure> {
         self.note("the old site is empty, and gets its standby as its source");
         NEW.for_each(|host| self.sites.start(host));
         self.wait_for_phase(NEW, &["following"]).await?;
+        self.expect_source_undone(STAYS_PRIMARY).await
+    }
+
+    /// The old site has a user but no key. It gets the new site as a source, before that has a source itself.
+    pub(super) async fn name_empty_site_too_early(&mut self) -> Result<(), Failure> {
+        self.note("the old site has only a user, and gets the empty new site as its source");
+        NEW.for_each(|host| self.sites.restart_without_source(host));
+        self.until(SUCCEEDS, async |this| {
+            this.add_user(OLD).await.ok_or_else(|| "no user is added".to_owned())
+        })
+        .await?;
+        self.expect_source_undone(KEEPS_USERS).await?;
+        NEW.for_each(|host| self.sites.restart_with_source(host));
+        Ok(())
+    }
+
+    /// The old site gets a source, one member at a time, and loses it again. Then it must take writes as before.
+    async fn expect_source_undone(&mut self, rule: &str) -> Result<(), Failure> {
         for host in OLD {
             self.sites.restart_with_source(host);
             // In this time, a member with the source takes the leadership, while one without it still answers the standby.
             self.pass(10 * SECOND).await?;
         }
         OLD.for_each(|host| self.sites.restart_without_source(host));
-        self.until(STAYS_PRIMARY, async |this| {
+        self.until(rule, async |this| {
             let report = this.report(OLD).await?;
             if report.takes_writes { Ok(()) } else { Err(report.summary) }
         })

@@ -138,6 +138,8 @@ impl Operator {
             Box::pin(self.promote_empty_site()).await?;
         } else if !self.sites.layout.has_fronts && self.draws("a source for the empty primary", 100) {
             Box::pin(self.name_standby_too_early()).await?;
+        } else if !self.sites.layout.has_fronts && self.draws("an empty source for the primary", 100) {
+            Box::pin(self.name_empty_site_too_early()).await?;
         }
         self.fill().await?;
         self.finish_upgrade().await?;

@@ -82,7 +82,7 @@ struct Machine {
     volume: Volume,
     process: Option<NodeHandle>,
     api: Option<Api>,
-    /// The old members get one only for the way back of a standby.
+    /// The new members begin with one. The old ones get one only for the way back of a standby.
     has_source: bool,
 }
 
@@ -114,13 +114,13 @@ impl Sites {
         let links = NetworkScenario { loss_per_mille: 0, bandwidth: 0, ..context.scenario.network.clone() };
         let hosts = (0..=CLIENTS).map(name).collect();
         let network = Network::new(context.time.clone(), trace.clone(), random.next_u64(), links, hosts);
-        let machine = |_| {
+        let machine = |host| {
             let volume = Volume {
                 disk: SimDisk::new(random.next_u64()),
                 store: MemoryDisk::default(),
                 is_stray: false,
             };
-            Machine { volume, process: None, api: None, has_source: false }
+            Machine { volume, process: None, api: None, has_source: NEW.contains(&host) }
         };
         let machines = ALL.map(machine).collect();
         Self {
@@ -258,7 +258,7 @@ impl Sites {
             services(api)
         });
         let mut running_front = None;
-        if NEW.contains(&host) || self.state.lock().1[host].has_source {
+        if self.state.lock().1[host].has_source {
             let following = self.following(host, seed, &environment);
             if let Some(front) = following.front.clone() {
                 let listener = environment.net.listen(&format!("{}:front", name(host))).await;
