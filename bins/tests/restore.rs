@@ -139,7 +139,7 @@ fn expect_no_backup_from_an_old_disk(node: &mut Single, dir: &str) {
     std::fs::rename(old, data).unwrap();
 
     node.start(&flags);
-    let has_tried = || ["saved a backup", "has later entries"].iter().any(|text| node.log().contains(text));
+    let has_tried = || ["saved a backup", "an old disk"].iter().any(|text| node.log().contains(text));
     run(eventually("a backup is due", || async { has_tried() }));
     assert!(!node.log().contains("saved a backup"), "{}", node.log());
     assert!(backups(dir.as_ref()).iter().any(has_last_put));
