@@ -116,7 +116,7 @@ pub(crate) fn leader(answers: &[Answer]) -> Option<&NodeReport> {
 fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
     match other.leader {
         Some(leader) => leader != alone.id,
-        None => other.voters.len() > 1 && other.commit > alone.last,
+        None => other.commit > alone.last,
     }
 }
 
