@@ -124,7 +124,8 @@ fn the_age_of_the_newest_backup_survives_a_restart_and_failures_are_counted() {
 /// The member's disk is put back to a time before its newest backup.
 fn expect_no_backup_from_an_old_disk(node: &mut Single, dir: &str) {
     let flags = ["--backup-dir", dir, "--backup-interval", "1s", "--backup-keep", "1"];
-    let (data, old) = (node.path("data"), node.path("old"));
+    let data = node.path("data");
+    let old = node.path("old");
     node.kill();
     testkit::files::copy_folder(data.as_ref(), old.as_ref());
     node.start(&flags);

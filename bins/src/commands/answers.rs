@@ -131,9 +131,9 @@ pub(crate) fn lone_leader(answers: &[Answer]) -> Option<String> {
             alone.id, other.id
         ));
     }
-    let (alone, other) = (alone.id, other.id);
     Some(format!(
-        "split brain: node {alone} leads as the only voter, beside node {other}. Its disk is probably from before the others joined. \
-         Stop it, and keep its files: `raftkv conflict` shows the writes that only it has"
+        "split brain: node {} leads as the only voter, beside node {}. Its disk is probably from before the others joined. \
+         Stop it, and keep its files: `raftkv conflict` shows the writes that only it has",
+        alone.id, other.id
     ))
 }

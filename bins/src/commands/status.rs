@@ -492,9 +492,12 @@ mod tests {
             beside_only_voter(node(2, Some(2), &[2], 20)).unwrap().contains("each lead as the only voter")
         );
         assert!(beside_only_voter(node(3, None, &[2], 20)).is_some(), "the learner of another only voter");
-        let (promoted, removed) = (node(2, Some(1), &[1, 2], 11), node(2, None, &[1, 2], 9));
-        assert_eq!((beside_only_voter(promoted), beside_only_voter(removed)), (None, None));
-        let (deposed, successor) = (node(1, Some(1), &[1, 2, 3], 10), node(2, Some(2), &[1, 2, 3], 20));
+        let promoted = node(2, Some(1), &[1, 2], 11);
+        assert_eq!(beside_only_voter(promoted), None);
+        let removed = node(2, None, &[1, 2], 9);
+        assert_eq!(beside_only_voter(removed), None);
+        let deposed = node(1, Some(1), &[1, 2, 3], 10);
+        let successor = node(2, Some(2), &[1, 2, 3], 20);
         assert_eq!(lone_leader(&[deposed, successor]), None);
     }
 
