@@ -68,16 +68,14 @@ type Schedule = &'static [&'static [(Priority, &'static str)]];
 /// Tests with real timeouts never meet a long build at normal priority. The idle lane uses the cores while those tests
 /// sleep, and replaces no program that they run.
 const CI: Schedule = &[
-    &[(Normal, "format tidy")],
     &[
         // All of these hold cargo's lock on the normal build, which each later step needs for a moment.
         (Normal, "build features releases lint docs api generated"),
-        (Normal, "tools go scripts"),
+        (Normal, "format tidy tools go scripts"),
         (Idle, "sim-build sim-units sim-lint sweeps bug-plans"),
     ],
-    &[(Normal, "units processes")],
-    // With a planted bug, many tests wait until their patience ends. `library` compiles and simulates meanwhile, at low priority.
-    &[(Normal, "bug-tests"), (Normal, "library")],
+    // `library` compiles and simulates at low priority.
+    &[(Normal, "units processes bug-tests"), (Normal, "library")],
     // `page` and `test` wait for cargo's lock on the simulator's build, so they come last.
     &[(Normal, "smoke replace-etcd upgrade helm clients takeover robustness etcd-e2e page test")],
     &[(Normal, "tiers"), (Normal, "budget")],

@@ -15,6 +15,9 @@ use crate::tier::Tier;
 /// A test that hangs does not show its bug, and must not use up the time of CI.
 const TEST_SECONDS_MAX: u64 = 300;
 
+/// How many tests run at a time. With a planted bug, many only wait until their patience ends.
+const JOBS: usize = 4;
+
 /// The test that runs the scripts in `raft/testdata`.
 const SCRIPTS: (&str, &str) = ("the_output_of_each_script_is_as_expected", "raft/tests/golden.rs");
 
@@ -69,7 +72,7 @@ pub(crate) fn tests(only: &[String]) -> Result {
     }
     let mut bugs: BTreeMap<&Citation<'_>, Vec<&str>> = BTreeMap::new();
     cited.iter().for_each(|(bug, citation)| bugs.entry(citation).or_default().push(bug));
-    let failed = in_parallel(&Vec::from_iter(bugs), 3, |(citation, bugs)| {
+    let failed = in_parallel(&Vec::from_iter(bugs), JOBS, |(citation, bugs)| {
         not_shown(&tests, &seen_passing, citation, bugs)
     })
     .concat();
