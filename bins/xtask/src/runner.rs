@@ -16,7 +16,7 @@ const TEST_SECONDS_MAX: u64 = 2_400;
 
 const SEEDS: &str = "RAFTKV_SIM_SEEDS";
 /// The full tier runs 100 seeds, as a user's test does.
-const SEEDS_OF_A_TYPE_IN_CI: &str = "30";
+const SEEDS_OF_A_TYPE_IN_CI: &str = "20";
 
 /// Test targets that are built and run together.
 pub(crate) struct Suite {

@@ -5,7 +5,7 @@ use crate::program::{Exits, json_lines, sim};
 /// The number of runs in memory. The costlier kinds have a part of it.
 fn seeds() -> u64 {
     let text = std::env::var("RAFTKV_SIM_SEEDS").unwrap_or_default();
-    if text.is_empty() { 20 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
+    if text.is_empty() { 12 } else { text.parse().expect("RAFTKV_SIM_SEEDS must be a number") }
 }
 
 /// All runs must pass. Returns their summary.
@@ -53,25 +53,30 @@ fn seeds_with_an_operator() {
 #[test]
 #[ignore = "ci tier"]
 fn other_modes() {
-    sweep("--seeds 200..210 --leases safe --store memory");
-    sweep("--seeds 225..230 --leases safe");
-    sweep("--seeds 230..234 --nodes 1");
-    sweep("--seeds 234..238 --nodes 2");
-    sweep("--seeds 238..241 --nodes 4 --store memory");
-    sweep("--seeds 241..243 --nodes 9 --store memory");
+    sweep("--seeds 200..205 --leases safe --store memory");
+    sweep("--seeds 225..227 --leases safe");
+    sweep("--seeds 230..232 --nodes 1");
+    sweep("--seeds 234..236 --nodes 2");
+    sweep("--seeds 238..240 --nodes 4 --store memory");
+    sweep("--seeds 241..242 --nodes 9 --store memory");
 }
 
 /// Continues each sweep where it ends with the default of [`seeds`].
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
-    sweep("--seeds 10..200");
-    sweep_and_grade_explanations("20..200");
-    sweep("--seeds 210..225 --leases safe --store memory");
-    sweep("--seeds 20..100 --harsh --store memory");
-    sweep("--seeds 105..200 --harsh");
-    sweep("--seeds 10..150 --operator --store memory");
-    repeat_in_two_processes("102..112");
+    sweep("--seeds 6..200");
+    sweep_and_grade_explanations("12..200");
+    sweep("--seeds 12..100 --harsh --store memory");
+    sweep("--seeds 103..200 --harsh");
+    sweep("--seeds 6..150 --operator --store memory");
+    sweep("--seeds 205..225 --leases safe --store memory");
+    sweep("--seeds 227..230 --leases safe");
+    sweep("--seeds 232..234 --nodes 1");
+    sweep("--seeds 236..238 --nodes 2");
+    sweep("--seeds 240..241 --nodes 4 --store memory");
+    sweep("--seeds 242..243 --nodes 9 --store memory");
+    repeat_in_two_processes("101..112");
 }
 
 /// Each of these plans once broke a rule.
@@ -87,7 +92,7 @@ fn regressions() {
 #[test]
 #[ignore = "ci tier"]
 fn determinism_in_two_processes() {
-    repeat_in_two_processes("100..102");
+    repeat_in_two_processes("100..101");
 }
 
 fn repeat_in_two_processes(seeds: &str) {

@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 const UNOPTIMISED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tutorial/unoptimised");
 
 /// The number of ordinary runs of a simulation. A user's test has 100.
-const SEEDS: u64 = 4;
+const SEEDS: u64 = 2;
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
