@@ -114,9 +114,13 @@ pub(crate) fn leader(answers: &[Answer]) -> Option<&NodeReport> {
 
 /// Whether `other` cannot be in the cluster whose only voter is `alone`. That voter would lead it, and would have every committed entry.
 fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
+    let has_more = other.commit > alone.last;
     match other.leader {
-        Some(leader) => leader != alone.id,
-        None => other.commit > alone.last,
+        Some(leader) if leader == alone.id => false,
+        Some(leader) if leader == other.id => true,
+        // A removed member that has missed an election still names the former leader.
+        Some(_) => has_more || other.term >= alone.term,
+        None => has_more,
     }
 }
 
@@ -124,13 +128,14 @@ fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
 pub(crate) fn lone_leader(answers: &[Answer]) -> Option<String> {
     let reports = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
     let alone = reports().find(|report| report.role == RoleName::Leader && report.voters == [report.id])?;
-    let other = reports().find(|other| is_on_other_side(alone, other))?;
-    if other.voters == [other.id] {
+    let others = || reports().filter(|other| is_on_other_side(alone, other));
+    if let Some(other) = others().find(|other| other.voters == [other.id]) {
         return Some(format!(
             "split brain: nodes {} and {} each lead as the only voter. `raftkv conflict` shows the writes that only one of them has",
             alone.id, other.id
         ));
     }
+    let other = others().next()?;
     Some(format!(
         "split brain: node {} leads as the only voter, beside node {}. Its disk is probably from before the others joined. \
          Stop it, and keep its files: `raftkv conflict` shows the writes that only it has",

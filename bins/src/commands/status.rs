@@ -496,6 +496,13 @@ mod tests {
         assert_eq!(beside_only_voter(promoted), None);
         let removed = node(2, None, &[1, 2], 9);
         assert_eq!(beside_only_voter(removed), None);
+        let mut successor = node(1, Some(1), &[1], 10);
+        successor.report.as_mut().unwrap().term = 1;
+        let removed_before_handover = node(2, Some(3), &[1, 2, 3], 9);
+        assert_eq!(lone_leader(&[successor, removed_before_handover]), None);
+        let learner_first =
+            [node(1, Some(1), &[1], 10), node(3, Some(2), &[2], 20), node(2, Some(2), &[2], 20)];
+        assert!(lone_leader(&learner_first).unwrap().contains("nodes 1 and 2 each lead"));
         let deposed = node(1, Some(1), &[1, 2, 3], 10);
         let successor = node(2, Some(2), &[1, 2, 3], 20);
         assert_eq!(lone_leader(&[deposed, successor]), None);
