@@ -76,7 +76,8 @@ async fn confirmed_report(global: &GlobalArgs) -> Result<(FollowReport, &str), F
     select_ok(asking).await.map(|(answer, _)| answer)
 }
 
-/// The report that knows most. A member that is empty or cut off answers first, but has only its own view. On a tie, one with `--source` knows more.
+/// The report that knows most. A member that is empty or cut off answers first, but has only its own view. On a tie, one with
+/// `--source` wins, so that a source shows even if only some members have it.
 pub(crate) async fn newest_report(endpoints: &[String], global: &GlobalArgs) -> Option<FollowReport> {
     let reports = join_all(endpoints.iter().map(|endpoint| ask_for_report(endpoint, false, global))).await;
     reports

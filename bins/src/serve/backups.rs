@@ -6,7 +6,7 @@
 //!
 //! Only files that a schedule of this cluster has written are counted and removed. A cluster that starts empty after a
 //! disaster must not push out the backups of the lost one. For the same reason, a backup that lacks a value removes none, and an
-//! only voter whose state is older than a backup saves none.
+//! only voter that a backup shows to be on an old disk saves none ([`is_ahead`]).
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
