@@ -16,7 +16,6 @@ pub(crate) struct Artifact {
     pub(crate) file: PathBuf,
     pub(crate) features: String,
     pub(crate) has_tests: bool,
-    pub(crate) is_optimised: bool,
     pub(crate) is_from_registry: bool,
 }
 
@@ -31,7 +30,6 @@ impl Artifact {
             file: between(message, r#""filenames":[""#, '"')?.into(),
             features: between(message, r#""features":["#, ']')?.replace('"', ""),
             has_tests: profile.contains(r#""test":true"#),
-            is_optimised: !profile.contains(r#""opt_level":"0""#),
             is_from_registry: message.contains(r#""package_id":"registry+"#),
         })
     }

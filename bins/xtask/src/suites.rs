@@ -43,17 +43,9 @@ pub(crate) const SWEEPS: Suite = Suite {
     prepare: || Ok(None),
 };
 
-/// Unit tests compile both crates of the simulator once more. Optimising them would take longer than they run.
-///
-/// `--bins` also builds the library of the store's simulator without optimisation, as a first `cargo test` does. The budget counts it.
-pub(crate) const SIMULATOR_UNITS: Suite = Suite {
-    targets: simulated!(
-        "-p raftkv-sim-engine --lib --bins \
-         --config profile.sim.package.raftkv-sim.opt-level=0 --config profile.sim.package.raftkv-sim-engine.opt-level=0"
-    ),
-    jobs: 1,
-    prepare: || Ok(None),
-};
+/// The unit tests of both crates of the simulator.
+pub(crate) const SIMULATOR_UNITS: Suite =
+    Suite { targets: simulated!("-p raftkv-sim-engine --lib"), jobs: 1, prepare: || Ok(None) };
 
 pub(crate) fn build() -> Result {
     cargo::build_tests(DEFAULT.targets)?;

@@ -30,13 +30,7 @@ pub(super) fn of_quick() -> Result<Counts> {
     let mut counts = for_ci_build();
     counts.add_reports(Tier::Ci, &["test"])?;
     let mut artifacts = BTreeSet::from_iter(cargo::build_tests("")?);
-    // In CI, `cargo test` shares the optimised simulator, whose functions cannot be counted. So the unoptimised libraries of the
-    // simulator's own crates take the place of the optimised ones. All its other code is counted in the normal build.
-    let mut unoptimised = cargo::build_tests(suites::SIMULATOR_UNITS.targets)?;
-    unoptimised.retain(|it| it.kind == "lib" && !it.has_tests && !it.is_optimised && !it.is_from_registry);
-    let mut simulator = cargo::build_tests(suites::QUICK_SIMULATOR)?;
-    simulator.retain(|it| !unoptimised.iter().any(|other| other.target == it.target && it.kind == "lib"));
-    artifacts.extend(simulator.into_iter().chain(unoptimised));
+    artifacts.extend(cargo::build_tests(suites::QUICK_SIMULATOR)?);
     counts.add_builds(&artifacts)?;
     counts.add_c_code()?;
     counts.add_process_tests(&suites::DEFAULT, Tier::Quick)?;
@@ -116,14 +110,11 @@ impl Counts {
         }
         for artifact in artifacts.iter().filter(|it| !it.is_from_registry && it.kind != "custom-build") {
             self.add("builds of our crates", build(artifact), 1);
-            // What remains after optimising depends on how the crate is divided, so on `CI=true`.
-            if !artifact.is_optimised {
-                let kind = if artifact.has_tests { "tests" } else { &artifact.kind };
-                let part = format!("{} ({kind}, {})", artifact.target, build(artifact));
-                let all = functions(artifact)?;
-                let compiled = if is_library(artifact) { all.len() } else { all.difference(&linked).count() };
-                self.add(FUNCTIONS, &part, compiled as u64);
-            }
+            let kind = if artifact.has_tests { "tests" } else { &artifact.kind };
+            let part = format!("{} ({kind}, {})", artifact.target, build(artifact));
+            let all = functions(artifact)?;
+            let compiled = if is_library(artifact) { all.len() } else { all.difference(&linked).count() };
+            self.add(FUNCTIONS, &part, compiled as u64);
         }
         Ok(())
     }
