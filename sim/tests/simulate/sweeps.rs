@@ -61,7 +61,7 @@ fn other_modes() {
     sweep("--seeds 241..242 --nodes 9 --store memory");
 }
 
-/// Continues each sweep where it ends with the default of [`seeds`].
+/// More seeds for each sweep. It leaves out those that CI runs with the default of [`seeds`].
 #[test]
 #[ignore = "full tier"]
 fn further_seeds() {
@@ -76,7 +76,8 @@ fn further_seeds() {
     sweep("--seeds 236..238 --nodes 2");
     sweep("--seeds 240..241 --nodes 4 --store memory");
     sweep("--seeds 242..243 --nodes 9 --store memory");
-    repeat_in_two_processes("101..112");
+    repeat_in_two_processes("100..102");
+    repeat_in_two_processes("103..112");
 }
 
 /// Each of these plans once broke a rule.
@@ -92,7 +93,7 @@ fn regressions() {
 #[test]
 #[ignore = "ci tier"]
 fn determinism_in_two_processes() {
-    repeat_in_two_processes("100..101");
+    repeat_in_two_processes("102..103");
 }
 
 fn repeat_in_two_processes(seeds: &str) {
