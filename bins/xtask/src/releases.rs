@@ -80,6 +80,7 @@ fn share_dependencies(release: &Path) -> Result {
     let path = release.join("Cargo.lock");
     fs::write(&path, merge_locks(&fs::read_to_string("Cargo.lock")?, &fs::read_to_string(&path)?))?;
     // The checkout has the default features of `serde_core`. Without them, tokio and gRPC would be compiled a second time too.
+    // The release is built with `--workspace`, so any of its packages can ask for them.
     command("cargo add --quiet --package xtask serde_core@1").current_dir(release).run()?;
     // This adds the release's own packages, and keeps all versions.
     command("cargo update --quiet --workspace").current_dir(release).run()

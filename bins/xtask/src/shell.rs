@@ -51,6 +51,8 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     }
     if inlines() {
         command.env("RUSTC_WRAPPER", root().join(".ci/inline"));
+        // AWS-LC then takes its seed from the kernel, instead of measuring the CPU's jitter in each of thousands of processes.
+        command.env("AWS_LC_SYS_NO_JITTER_ENTROPY", "1");
     }
     command
 }
