@@ -129,7 +129,7 @@ fn read_segments(file: &std::fs::File, content: &mut Vec<u8>) -> io::Result<()> 
     let known_bytes = content.len();
     let segments = content.chunks(SEGMENT_BYTES).enumerate();
     let newest = segments.max_by_key(|(_, segment)| position(segment)).map(|(at, _)| at);
-    content.resize(usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX), 0);
+    raft::disk::resize(content, usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX));
     for (at, segment) in content.chunks_mut(SEGMENT_BYTES).enumerate() {
         let start = at * SEGMENT_BYTES;
         let mut header = [0; SEGMENT_HEADER_BYTES];

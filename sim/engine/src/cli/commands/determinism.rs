@@ -92,6 +92,7 @@ fn difference([first, second]: &[End; 2]) -> Option<String> {
 /// Changes everything about the process that must not affect the run.
 fn change_surroundings(command: &mut Command) {
     command.env("MALLOC_MMAP_THRESHOLD_", "65536").env("MALLOC_ARENA_MAX", "1").env("MALLOC_PERTURB_", "165");
+    command.env_remove("GLIBC_TUNABLES");
     command
         .env("RAFTKV_SIM_PADDING", "x".repeat(40_001))
         .env("TZ", "Pacific/Chatham")

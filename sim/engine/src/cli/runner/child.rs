@@ -159,6 +159,8 @@ pub fn command(run: &Run, print: Print) -> Command {
     command.env("MALLOC_ARENA_MAX", "1");
     // A run is short, so memory that it frees need not go back to the kernel in between.
     command.env("MALLOC_TRIM_THRESHOLD_", "1073741824");
+    // A run frees small blocks in bursts. Otherwise glibc keeps only seven of each size at hand.
+    command.env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=2000");
     // A process has the planted bug that its environment names. If the plan cannot be read, the process says why.
     if let Some(mutant) = mutant_of_plan(run) {
         command.env("RAFTKV_MUTANT", mutant);
