@@ -1,4 +1,4 @@
-//! Checks the rules that the compiler and clippy do not know. `cargo test` checks them too.
+//! Checks the rules that the compiler and clippy do not know.
 
 mod import_cycles;
 pub(crate) mod links;

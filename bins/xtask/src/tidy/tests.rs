@@ -1,18 +1,7 @@
-//! The repository follows the rules, and each rule finds violations.
+//! Each rule finds violations.
 
 use super::source::*;
 use super::*;
-
-#[test]
-fn the_repository_is_tidy() {
-    let root = root();
-    let mut violations = violations(&root).unwrap();
-    // An unpacked source archive tracks nothing. `cargo xtask tidy` insists on git.
-    if let Ok(tracked) = tracked(&root) {
-        violations.extend(violations_in_tracked(&root, &tracked));
-    }
-    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
-}
 
 #[test]
 fn only_test_modules_are_left_out() {
