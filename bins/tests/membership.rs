@@ -454,3 +454,46 @@ fn a_members_addresses_can_be_changed() {
     assert_eq!(after["members"][2]["incarnation"], list_before["members"][2]["incarnation"]);
     assert_eq!(after["members"][2]["answers"], true);
 }
+
+#[test]
+fn commands_refuse_an_old_only_voter_beside_a_follower_of_the_real_leader() {
+    let mut cluster = Cluster::started_with(1_000);
+    let (dir, old_disk) = (cluster.data_dir(1), cluster.dir.path().join("old"));
+    let spares = [4, 5].map(|id| cluster.spare(id));
+    for id in ["2", "3"] {
+        expect_success(&cluster, &["member", "remove", id]);
+    }
+    cluster.stop(1);
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &old_disk]).status().unwrap().success());
+    cluster.start(1);
+    for (id, spare) in (4..).zip(&spares) {
+        cluster.start_spare(id, spare);
+        expect_success(&cluster, &["member", "add", spare]);
+        cluster.endpoints.push(spare.split_once(',').unwrap().1.to_owned());
+    }
+    expect_success(&cluster, &["member", "remove", "1"]);
+    cluster.kill(1);
+    let all = cluster.endpoints.clone();
+    cluster.endpoints.drain(..3);
+    let real_leader = leader(&cluster);
+    let real = cluster.json(&["status"])["nodes"][0].clone();
+
+    // The old disk gets both a later term and a longer log than the real cluster.
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&old_disk, &dir).unwrap();
+    cluster.endpoints = vec![all[0].clone()];
+    let is_ahead = |own: Value| ["term", "last"].iter().all(|it| own[it].as_u64() > real[it].as_u64());
+    loop {
+        cluster.start(1);
+        for _ in 0..10 {
+            expect_success(&cluster, &["put", "k", "v"]);
+        }
+        if is_ahead(cluster.node_status(1).unwrap()) {
+            break;
+        }
+        cluster.kill(1);
+    }
+    let follower = if real_leader == 4 { 5 } else { 4 };
+    cluster.endpoints.push(all[follower - 1].clone());
+    expect_refusal(&cluster, &["compact", "2"], "node 1 leads as the only voter");
+}

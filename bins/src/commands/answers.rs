@@ -75,7 +75,7 @@ pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failu
     // Each endpoint has its own timeout, so that a slow one does not hide the others' answers.
     let ask_one = |endpoint| clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask(&client, endpoint));
     let in_time = join_all(responsive.chunks(1).map(ask_one)).await.into_iter().filter_map(Result::ok);
-    match lone_leader(&Vec::from_iter(in_time.flatten())) {
+    match find_lone_leader(&Vec::from_iter(in_time.flatten()), global).await {
         Some(finding) => Err(Failure::NotDone(format!("{finding}. Nothing was done"))),
         None => Ok(()),
     }
@@ -125,20 +125,54 @@ fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
 }
 
 /// Finds a leader that takes itself for the only voter, beside the rest of its cluster. Unlike a deposed leader, it never steps down.
+///
+/// A follower of another leader may also be a removed member that has missed an election. So that leader is asked too.
+pub(crate) async fn find_lone_leader(answers: &[Answer], global: &GlobalArgs) -> Option<String> {
+    if let Some(finding) = lone_leader(answers) {
+        return Some(finding);
+    }
+    let alone = only_voter(answers)?;
+    let asking = answers.iter().filter_map(|answer| {
+        let named = answer.report.as_ref().ok()?.leader.filter(|id| *id != alone.id)?;
+        Some(clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask_member(named, &answer.endpoint, global)))
+    });
+    let mut reports = join_all(asking).await.into_iter().filter_map(|report| report.ok()?);
+    let other = reports.find(|report| report.role == RoleName::Leader)?;
+    Some(describe_split(alone, &other))
+}
+
+/// Asks member `id` at the address that the node at `endpoint` has for it.
+async fn ask_member(id: u64, endpoint: &str, global: &GlobalArgs) -> Option<NodeReport> {
+    let global = GlobalArgs { endpoints: vec![endpoint.to_owned()], ..global.clone() };
+    let client = client(&global, process_seed()).ok()?;
+    let member = client.members().await.ok()?.into_iter().find(|member| member.id.0 == id)?;
+    client.status(&member.client).await.ok().filter(|report| report.id == id)
+}
+
+/// The same as [`find_lone_leader`], as far as these answers show it.
 pub(crate) fn lone_leader(answers: &[Answer]) -> Option<String> {
-    let reports = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-    let alone = reports().find(|report| report.role == RoleName::Leader && report.voters == [report.id])?;
-    let others = || reports().filter(|other| is_on_other_side(alone, other));
-    if let Some(other) = others().find(|other| other.voters == [other.id]) {
-        return Some(format!(
+    let alone = only_voter(answers)?;
+    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    let others: Vec<_> = reports.filter(|other| is_on_other_side(alone, other)).collect();
+    let other = others.iter().find(|other| other.voters == [other.id]).or(others.first())?;
+    Some(describe_split(alone, other))
+}
+
+fn only_voter(answers: &[Answer]) -> Option<&NodeReport> {
+    let mut reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    reports.find(|report| report.role == RoleName::Leader && report.voters == [report.id])
+}
+
+fn describe_split(alone: &NodeReport, other: &NodeReport) -> String {
+    if other.voters == [other.id] {
+        return format!(
             "split brain: nodes {} and {} each lead as the only voter. `raftkv conflict` shows the writes that only one of them has",
             alone.id, other.id
-        ));
+        );
     }
-    let other = others().next()?;
-    Some(format!(
+    format!(
         "split brain: node {} leads as the only voter, beside node {}. Its disk is probably from before the others joined. \
          Stop it, and keep its files: `raftkv conflict` shows the writes that only it has",
         alone.id, other.id
-    ))
+    )
 }

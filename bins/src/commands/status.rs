@@ -12,7 +12,7 @@ use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, leader, lone_leader};
+use crate::commands::answers::{Answer, find_lone_leader, leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint};
 use crate::commands::member::{Names, lease_json, lease_text};
@@ -46,6 +46,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let fronts = if following.is_some() { fronts::reports(&answering, global).await } else { Vec::new() };
     let elsewhere: Vec<String> = others.iter().flat_map(|other| other.endpoints.clone()).collect();
     let without_row = silent_without_row(answers, members, &elsewhere);
+    let split_brain = find_lone_leader(answers, global).await;
     if global.json {
         let mut all = json(answers, &releases, &conditions, &health, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
@@ -74,7 +75,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
             .iter()
             .flat_map(fronts::lines)
             .try_for_each(|line| print(terminal::message(&line).as_bytes()))?;
-        if let Some(line) = lone_leader(answers) {
+        if let Some(line) = &split_brain {
             print(line.as_bytes())?;
         }
         if leader(answers).is_none() {
@@ -86,7 +87,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let has_majority =
         leader(answers).is_some_and(|leader| health.tolerance_by(leader).has_healthy_majority());
     let is_one_cluster =
-        others.is_empty() && condition::displaced(&conditions).is_empty() && lone_leader(answers).is_none();
+        others.is_empty() && condition::displaced(&conditions).is_empty() && split_brain.is_none();
     let reaches_source = following.is_none_or(|report| report.problems.is_empty())
         && fronts.iter().all(|front| front.problems.is_empty());
     let has_problem = condition::has_damage(&conditions) || !all_store_writes(answers, &health);
@@ -448,6 +449,7 @@ pub(crate) fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::answers::lone_leader;
 
     fn json(answers: &[Answer]) -> Value {
         super::json(
