@@ -260,3 +260,19 @@ fn a_new_member_can_save_backups_below_its_data_directory() {
         run(eventually("there is a backup", || async { !backups(Path::new(&dir)).is_empty() }));
     }
 }
+
+#[test]
+fn a_restored_member_beside_an_old_one_says_how_to_go_on_with_the_backup() {
+    let mut cluster = Cluster::started();
+    for id in [1, 2] {
+        cluster.kill(id);
+    }
+    let dir = cluster.data_dir(1);
+    std::fs::remove_dir_all(&dir).unwrap();
+    let restored = raftkv(&["snapshot", "restore", BACKUP_OF_ETCD, "--data-dir", dir.to_str().unwrap()], "");
+    assert_eq!(code(&restored), 0, "{}", stderr(&restored));
+    cluster.start(1);
+    run(eventually("the restored member stops", || std::future::ready(cluster.ended(1).is_some())));
+    let log = cluster.log(1);
+    assert!(log.contains("To go on with the backup instead, stop all members"), "{log}");
+}

@@ -46,25 +46,36 @@ pub(super) fn explain(
             ))),
             Some((name, own)),
         ) => cluster_exists(name, &how_to_add(name, own, config, has_front), &address, config),
+        (Node(NodeError::Start(StartError::Formation(Wiped { address, .. }))), None)
+            if is_restored(&config.data_dir) =>
+        {
+            let how_to_add = "start it with a new id and --join, and run `raftkv member replace`";
+            restored_beside_cluster(how_to_add, &address, config)
+        }
         (failure, _) => Failure::NotDone(failure.to_string()),
     }
 }
 
 fn cluster_exists(name: &str, how_to_add: &str, other: &str, config: &NodeConfig) -> Failure {
-    let dir = config.data_dir.display();
     if is_restored(&config.data_dir) {
-        return Failure::NotDone(format!(
-            "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}, and may have later writes. To keep those, empty \
-             this directory. If you have the files that this member last ran with, and not an older copy, put them back and start it; \
-             otherwise {how_to_add}. If that cluster has lost its majority for good, it may be older than the backup: compare its \
-             revision in `raftkv status` with that of `raftkv snapshot status FILE`, and only if it is newer, run `raftkv recover` there \
-             first. To go on with the backup instead, stop all members, move their files elsewhere, and restore each of them. Then give \
-             all the same list of members: one that lists only itself starts alone"
-        ));
+        return restored_beside_cluster(how_to_add, other, config);
     }
+    let dir = config.data_dir.display();
     Failure::NotDone(format!(
         "a cluster runs at {other}, and --data-dir {dir} does not hold the data of a member. If {name} has its data \
          elsewhere, correct --data-dir. Otherwise {how_to_add}. Or start all members with --self-healing"
+    ))
+}
+
+fn restored_beside_cluster(how_to_add: &str, other: &str, config: &NodeConfig) -> Failure {
+    let dir = config.data_dir.display();
+    Failure::NotDone(format!(
+        "--data-dir {dir} holds a backup to restore, but a cluster runs at {other}, and may have later writes. To keep those, empty \
+         this directory. If you have the files that this member last ran with, and not an older copy, put them back and start it; \
+         otherwise {how_to_add}. If that cluster has lost its majority for good, it may be older than the backup: compare its \
+         revision in `raftkv status` with that of `raftkv snapshot status FILE`, and only if it is newer, run `raftkv recover` there \
+         first. To go on with the backup instead, stop all members, move their files elsewhere, and restore each of them. Then give \
+         all the same list of members: one that lists only itself starts alone"
     ))
 }
 
