@@ -89,12 +89,9 @@ impl Changing {
         &mut self,
         view: &View,
         changes: &[Change],
-        also_answers: Option<NodeId>,
+        awaited: Option<NodeId>,
     ) -> Result<Verdict, Failure> {
-        let mut health = view.health();
-        if let Some(newcomer) = also_answers {
-            health.members.entry(newcomer).or_default();
-        }
+        let health = view.expected_health(awaited);
         let prediction = health.predict(&view.membership.configuration, changes);
         let danger = lack_of_space(view, changes).or(prediction.danger.as_ref().map(Danger::to_string));
         if !self.global.json && prediction.dry_run.changes_voters() {

@@ -284,9 +284,11 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
             old.0
         )));
     }
-    // The command waits until the new member answers. A dry run shows whether one that is added already does so now.
-    let also_answers = if args.change.dry_run && view.role(new).is_some() { None } else { Some(new) };
-    if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), also_answers)? {
+    // The command waits for a learner, and then checks again. A dry run judges one that is added already as it is now.
+    let is_awaited = view.role(new).is_none_or(|role| role != MemberRole::Voter && !args.change.dry_run);
+    if let Verdict::Stop { safe } =
+        changing.plan(&view, &steps(&view, old, new), is_awaited.then_some(new))?
+    {
         changing.print_plan()?;
         return Ok(yes_if(safe));
     }

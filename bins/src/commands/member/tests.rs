@@ -67,6 +67,20 @@ fn an_address_is_taken_only_by_a_member_that_answers_and_has_not_moved() {
 }
 
 #[test]
+fn a_learner_that_still_starts_does_not_speak_against_a_replacement_that_waits_for_it() {
+    use kv::internal::health::{Health, Obstacle};
+    let (old, new) = (NodeId(2), NodeId(4));
+    let mut view = view();
+    view.membership.configuration.voters = [old].into();
+    view.reports = Some([(old, Health::default()), (new, Obstacle::Starting.into())].into());
+    let changes = steps(&view, old, new);
+    let danger =
+        |awaited| view.expected_health(awaited).predict(&view.membership.configuration, &changes).danger;
+    assert!(danger(None).is_some());
+    assert_eq!(danger(Some(new)), None);
+}
+
+#[test]
 fn the_list_shows_roles_and_progress() {
     let mut view = view();
     assert_eq!(

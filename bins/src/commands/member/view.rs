@@ -2,7 +2,7 @@
 
 use kv::client::{Client, ClientError};
 use kv::internal::cluster_health::{ClusterHealth, Prediction, Reports, Tolerance, blank_reports};
-use kv::internal::health::Obstacle;
+use kv::internal::health::{Health, Obstacle};
 use kv::wire::{Addresses, Contact, MemberRole, Membership, NodeReport};
 use raft::address::overlap;
 use raft::core::{Lease, Member, NodeId};
@@ -79,6 +79,13 @@ impl View {
     pub(super) fn health(&self) -> ClusterHealth {
         let reports = self.reports.clone().unwrap_or_else(|| blank_reports(&self.leader));
         ClusterHealth::of(Some(&self.leader), reports)
+    }
+
+    /// The health once a new member, which the command waits for, has started and caught up.
+    pub(super) fn expected_health(&self, awaited: Option<NodeId>) -> ClusterHealth {
+        let mut health = self.health();
+        health.members.extend(awaited.map(|id| (id, Health::default())));
+        health
     }
 
     pub(super) fn is_short_of_space(&self, id: NodeId) -> bool {
