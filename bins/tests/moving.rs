@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::single::{Single, http};
-use crate::common::{Cluster, RAFTKV, code, eventually, raftkv, run, stderr, stdout};
+use crate::common::{Cluster, RAFTKV, code, eventually, free_ports, raftkv, run, stderr, stdout};
 
 /// The files of etcd 3.7 after a kill, without their empty ends. Its database has revision 5, and its log three more puts.
 const KILLED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kv/etcd/tests/etcd-3.7-killed");
@@ -512,4 +512,30 @@ fn flags_that_cannot_work_are_refused() {
         let output = raftkv(&start.into_iter().chain(flags.split(' ')).collect::<Vec<_>>(), "");
         assert!(code(&output) == 2 && stderr(&output).contains(text), "{flags}: {}", stderr(&output));
     }
+}
+
+#[test]
+fn a_member_without_its_source_is_reported_while_the_way_back_is_open() {
+    let old = Single::started(&[]);
+    expect(&old, "put k 1", 0, "");
+    let mut cluster = Cluster::configured();
+    for (id, port) in (1..).zip(free_ports(3)) {
+        let mut command = Command::new("sh");
+        let line = format!("exec \"$0\" \"$@\" {} --front=http://127.0.0.1:{port}", source(&old));
+        command.args(["-c", &line, RAFTKV]);
+        cluster.start_with(id, command);
+    }
+    let has_copy = || stdout(&cluster.raftkv(&["status"])).contains("the hashes were equal");
+    run(eventually("the copy is complete", || ready(has_copy())));
+    cluster.json(&["cut", "--skip-address-check"]);
+    let follower = cluster.json_of(&["status"])["leader"].as_u64().unwrap() as usize % 3 + 1;
+    cluster.stop(follower);
+    cluster.start(follower);
+    let problem = format!("member {follower} runs without --source");
+    run(eventually(&problem, || {
+        let status = cluster.raftkv(&["status"]);
+        ready(code(&status) == 1 && stdout(&status).contains(&problem))
+    }));
+    let refusal = stderr(&cluster.raftkv(&["cut", "back"]));
+    assert!(refusal.contains(&problem) && refusal.contains("restart it"), "{refusal}");
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv::follow::Phase;
+use kv::follow::{NO_SOURCE, Phase};
 use kv::server::{Api, FollowView};
 use prost::Message as _;
 
@@ -24,7 +24,16 @@ pub(crate) async fn report(api: &Api) -> FollowReport {
             () = api.sleep(TIMEOUT) => Err("the leader does not answer".to_owned()),
         };
         match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
-            Ok(leaders) if leaders.turn >= own.turn => return leaders,
+            Ok(mut leaders) if leaders.turn >= own.turn => {
+                if !own.has_source && super::mirrors(&view) && leaders.phase == own.phase {
+                    leaders.problems.push(format!(
+                        "member {} {NO_SOURCE}, so `raftkv cut back` is refused; restart it with --source and --front, or end the way \
+                         back with `raftkv cut finish`",
+                        api.monitor().member_state().member
+                    ));
+                }
+                return leaders;
+            }
             Ok(_) => {}
             Err(why) => own.problems.push(why),
         }

@@ -79,8 +79,8 @@ pub(super) enum Obstacle {
     #[error("the way back has changed meanwhile; look at `raftkv status`, and repeat this command")]
     WayBackChanged,
     #[error(
-        "a switch needs every member, but member {id} is not ready: {problem}. If it is gone for good, make sure that its \
-         process stays stopped, and run `raftkv member remove {id}`. If you have not cut yet, also remove a lost etcd of that \
+        "a switch needs every member, but member {id} is not ready: {problem}. Repair it, or restart it with the settings of \
+         the others. If it is gone for good, make sure that its process stays stopped, and run `raftkv member remove {id}`. If you have not cut yet, also remove a lost etcd of that \
          machine with `etcdctl member remove`. Then repeat this command",
         id = .member.0
     )]
