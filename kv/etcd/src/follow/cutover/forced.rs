@@ -166,10 +166,16 @@ impl Follower {
             return Err(Obstacle::PartialCopy(silence));
         }
         let loss = match self.notes().contact {
+            Some((theirs, at)) if theirs <= revision => {
+                format!(
+                    "it last answered {} s ago, and any later revisions are lost",
+                    self.since(at).as_secs()
+                )
+            }
             Some((theirs, at)) => format!(
                 "it last answered {} s ago at revision {theirs}, so at least {} revisions are lost, and all that it wrote since",
                 self.since(at).as_secs(),
-                theirs.saturating_sub(revision)
+                theirs - revision
             ),
             None => {
                 "it has not answered this leader, so all its later revisions are lost, however many they are"
