@@ -76,13 +76,15 @@ async fn confirmed_report(global: &GlobalArgs) -> Result<(FollowReport, &str), F
     select_ok(asking).await.map(|(answer, _)| answer)
 }
 
-/// The report that knows most. A member that is empty or cut off answers first, but has only its own view. One that passes on the
-/// leader's report may add a problem of its own. On a tie, one with `--source` wins, so that a source shows even if only some members have it.
+/// The report that knows most. A member that is empty or cut off answers first, but has only its own view. On a tie, one with
+/// `--source` wins, so that a source shows even if only some members have it.
 pub(crate) async fn newest_report(endpoints: &[String], global: &GlobalArgs) -> Option<FollowReport> {
     let reports = join_all(endpoints.iter().map(|endpoint| ask_for_report(endpoint, false, global))).await;
     reports.into_iter().flatten().max_by_key(|report| {
-        let problems_if_in_contact = report.contact.map(|_| report.problems.len());
-        (report.turn, problems_if_in_contact, report.revision, report.has_source)
+        let is_the_leaders = report.contact.is_some();
+        // A member that passes on the leader's report may add a problem of its own, which must show.
+        let problems = if is_the_leaders { report.problems.len() } else { 0 };
+        (report.turn, is_the_leaders, problems, report.revision, report.has_source)
     })
 }
 

@@ -25,10 +25,10 @@ pub(crate) async fn report(api: &Api) -> FollowReport {
         };
         match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
             Ok(mut leaders) if leaders.turn >= own.turn => {
-                if !own.has_source && super::mirrors(&view) && leaders.phase == own.phase {
+                if !own.has_source && view.state.phase == Phase::Mirroring && leaders.phase == own.phase {
                     leaders.problems.push(format!(
-                        "member {} {NO_SOURCE}, so `raftkv cut back` is refused; restart it with --source and --front, or end the way \
-                         back with `raftkv cut finish`",
+                        "member {} {NO_SOURCE}, so `raftkv cut back` is refused; restart it with its own --source and --front, or \
+                         end the way back with `raftkv cut finish`",
                         api.monitor().member_state().member
                     ));
                 }

@@ -2,6 +2,7 @@
 
 use kv::command::Revision;
 use kv::follow::Phase;
+use kv::internal::AskError;
 use kv::server::FollowView;
 use raft::core::NodeId;
 
@@ -79,10 +80,11 @@ pub(super) enum Obstacle {
     #[error("the way back has changed meanwhile; look at `raftkv status`, and repeat this command")]
     WayBackChanged,
     #[error(
-        "a switch needs every member, but member {id} is not ready: {problem}. Repair it, or restart it with the settings of \
-         the others. If it is gone for good, make sure that its process stays stopped, and run `raftkv member remove {id}`. If you have not cut yet, also remove a lost etcd of that \
+        "a switch needs every member, but member {id} is not ready: {problem}{remedy}. If it is gone for good, make sure that its \
+         process stays stopped, and run `raftkv member remove {id}`. If you have not cut yet, also remove a lost etcd of that \
          machine with `etcdctl member remove`. Then repeat this command",
-        id = .member.0
+        id = .member.0,
+        remedy = remedy(.problem)
     )]
     MemberNotReady { member: NodeId, problem: Problem },
     #[error("member {} differs from the source: {problem}. If the difference is wanted, add --accept-differences", .member.0)]
@@ -129,6 +131,16 @@ impl Obstacle {
                 | Self::SourceDown(_)
                 | Self::Failed(Problem::LoginExpired)
         )
+    }
+}
+
+/// Other problems name their remedy themselves.
+const fn remedy(problem: &Problem) -> &'static str {
+    match problem {
+        Problem::Member(AskError::NoAgent(_)) => {
+            "; restart it with its own --source, and its --front if it had one"
+        }
+        _ => "",
     }
 }
 
