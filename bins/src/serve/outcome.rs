@@ -11,6 +11,8 @@ use crate::cli::is_restored;
 use crate::config::NodeConfig;
 use crate::failure::Failure;
 
+const HOW_TO_ADD_BY_ID: &str = "run `raftkv member remove` if `raftkv member list` shows it, start it with a new id and --join, and run `raftkv member add`";
+
 pub(super) fn exit_code(
     reason: &StopReason,
     config: &NodeConfig,
@@ -38,21 +40,17 @@ pub(super) fn explain(
     has_front: bool,
 ) -> Failure {
     use supervisor::Failure::{Node, Prepare};
-    match (failure, named(config)) {
-        (
-            Prepare(PrepareError::ClusterExists { address })
-            | Node(NodeError::Start(StartError::Formation(
-                Wiped { address, .. } | FormedWithout { address, .. } | Removed { address, .. },
-            ))),
-            Some((name, own)),
-        ) => cluster_exists(name, &how_to_add(name, own, config, has_front), &address, config),
-        (Node(NodeError::Start(StartError::Formation(Wiped { address, .. }))), None)
-            if is_restored(&config.data_dir) =>
-        {
-            let how_to_add = "start it with a new id and --join, and run `raftkv member replace`";
-            restored_beside_cluster(how_to_add, &address, config)
-        }
-        (failure, _) => Failure::NotDone(failure.to_string()),
+    let (Prepare(PrepareError::ClusterExists { address })
+    | Node(NodeError::Start(StartError::Formation(
+        Wiped { address, .. } | FormedWithout { address, .. } | Removed { address, .. },
+    )))) = &failure
+    else {
+        return Failure::NotDone(failure.to_string());
+    };
+    match named(config) {
+        Some((name, own)) => cluster_exists(name, &how_to_add(name, own, config, has_front), address, config),
+        None if is_restored(&config.data_dir) => restored_beside_cluster(HOW_TO_ADD_BY_ID, address, config),
+        None => Failure::NotDone(failure.to_string()),
     }
 }
 
