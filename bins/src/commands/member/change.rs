@@ -98,7 +98,7 @@ impl Changing {
             let text = dry_run_text(&prediction);
             print(text.trim_end().as_bytes())?;
         }
-        if health.may_lose_values(&prediction.dry_run) {
+        if view.health().may_lose_values(&prediction.dry_run) {
             eprintln!(
                 "raftkv: no voter that stays is known to have intact values, and the one that goes may have the only copies; \
                  if it can still start, start it first, and keep its directory in any case"

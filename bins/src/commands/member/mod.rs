@@ -284,11 +284,14 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
             old.0
         )));
     }
-    // The command waits for a learner, and then checks again. A dry run judges one that is added already as it is now.
-    let is_awaited = view.role(new).is_none_or(|role| role != MemberRole::Voter && !args.change.dry_run);
-    if let Verdict::Stop { safe } =
-        changing.plan(&view, &steps(&view, old, new), is_awaited.then_some(new))?
-    {
+    let awaited = match view.role(new) {
+        Some(MemberRole::Voter) => None,
+        // A dry run judges a member that is added already as it is now.
+        Some(_) if args.change.dry_run => None,
+        // The command waits for it, and then checks again.
+        _ => Some(new),
+    };
+    if let Verdict::Stop { safe } = changing.plan(&view, &steps(&view, old, new), awaited)? {
         changing.print_plan()?;
         return Ok(yes_if(safe));
     }
