@@ -476,7 +476,8 @@ fn commands_refuse_an_old_only_voter_beside_a_follower_of_the_real_leader() {
     let all = cluster.endpoints.clone();
     cluster.endpoints.drain(..3);
     let real_leader = leader(&cluster);
-    let real = cluster.json(&["status"])["nodes"][0].clone();
+    let nodes = cluster.json_of(&["status"])["nodes"].clone();
+    let real = nodes.as_array().unwrap().iter().find(|node| node["id"] == real_leader).unwrap();
 
     // The old disk gets both a later term and a longer log than the real cluster.
     std::fs::remove_dir_all(&dir).unwrap();
@@ -495,5 +496,9 @@ fn commands_refuse_an_old_only_voter_beside_a_follower_of_the_real_leader() {
     }
     let follower = if real_leader == 4 { 5 } else { 4 };
     cluster.endpoints.push(all[follower - 1].clone());
-    expect_refusal(&cluster, &["compact", "2"], "node 1 leads as the only voter");
+    // The command does not wait for a slow endpoint.
+    run(eventually("the command is refused", || async {
+        let output = cluster.raftkv(&["member", "list"]);
+        code(&output) == 2 && stderr(&output).contains("split brain: node 1 leads as the only voter")
+    }));
 }

@@ -128,29 +128,39 @@ fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
 ///
 /// A follower of another leader may also be a removed member that has missed an election. So that leader is asked too.
 pub(crate) async fn find_lone_leader(answers: &[Answer], global: &GlobalArgs) -> Option<String> {
-    if let Some(finding) = lone_leader(answers) {
+    if let Some(finding) = lone_leader_in(answers) {
         return Some(finding);
     }
     let alone = only_voter(answers)?;
-    let asking = answers.iter().filter_map(|answer| {
-        let named = answer.report.as_ref().ok()?.leader.filter(|id| *id != alone.id)?;
-        Some(clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask_member(named, &answer.endpoint, global)))
-    });
-    let mut reports = join_all(asking).await.into_iter().filter_map(|report| report.ok()?);
-    let other = reports.find(|report| report.role == RoleName::Leader)?;
+    let ask_its_leader = async |answer: &Answer| {
+        let follower = answer.report.as_ref().ok()?;
+        let named = follower.leader.filter(|id| *id != alone.id)?;
+        let report = ask_member(named, &answer.endpoint, global).await;
+        if report.is_none() {
+            eprintln!(
+                "raftkv: node {} leads as the only voter, but node {} follows node {named}, which does not answer. Unless node {1} was \
+                 removed, that is a split brain",
+                alone.id, follower.id
+            );
+        }
+        report.filter(|report| report.role == RoleName::Leader)
+    };
+    let other = join_all(answers.iter().map(ask_its_leader)).await.into_iter().flatten().next()?;
     Some(describe_split(alone, &other))
 }
 
-/// Asks member `id` at the address that the node at `endpoint` has for it.
+/// Asks member `id` at the address that the node at `endpoint` has for it. Another cluster may have that address by now.
 async fn ask_member(id: u64, endpoint: &str, global: &GlobalArgs) -> Option<NodeReport> {
-    let global = GlobalArgs { endpoints: vec![endpoint.to_owned()], ..global.clone() };
+    let mut global = GlobalArgs { endpoints: vec![endpoint.to_owned()], ..global.clone() };
     let client = client(&global, process_seed()).ok()?;
     let member = client.members().await.ok()?.into_iter().find(|member| member.id.0 == id)?;
-    client.status(&member.client).await.ok().filter(|report| report.id == id)
+    let report = client.status(&member.client).await.ok().filter(|report| report.id == id)?;
+    global.endpoints.push(member.client);
+    endpoints_of_one_cluster(&global, global.timeout).await.is_ok().then_some(report)
 }
 
-/// The same as [`find_lone_leader`], as far as these answers show it.
-pub(crate) fn lone_leader(answers: &[Answer]) -> Option<String> {
+/// The part of [`find_lone_leader`] that asks nobody.
+pub(super) fn lone_leader_in(answers: &[Answer]) -> Option<String> {
     let alone = only_voter(answers)?;
     let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
     let others: Vec<_> = reports.filter(|other| is_on_other_side(alone, other)).collect();

@@ -449,7 +449,7 @@ pub(crate) fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::answers::lone_leader;
+    use crate::commands::answers::lone_leader_in;
 
     fn json(answers: &[Answer]) -> Value {
         super::json(
@@ -485,7 +485,7 @@ mod tests {
                 NodeReport { id, role, leader, voters, commit: index, last: index, ..NodeReport::default() };
             Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
         };
-        let beside_only_voter = |other| lone_leader(&[node(1, Some(1), &[1], 10), other]);
+        let beside_only_voter = |other| lone_leader_in(&[node(1, Some(1), &[1], 10), other]);
         for leader in [Some(2), Some(3), None] {
             let finding = beside_only_voter(node(2, leader, &[2, 3, 4], 20)).unwrap();
             assert!(finding.contains("node 1 leads as the only voter, beside node 2"), "{finding}");
@@ -501,13 +501,13 @@ mod tests {
         let mut successor = node(1, Some(1), &[1], 10);
         successor.report.as_mut().unwrap().term = 1;
         let removed_before_handover = node(2, Some(3), &[1, 2, 3], 9);
-        assert_eq!(lone_leader(&[successor, removed_before_handover]), None);
+        assert_eq!(lone_leader_in(&[successor, removed_before_handover]), None);
         let learner_first =
             [node(1, Some(1), &[1], 10), node(3, Some(2), &[2], 20), node(2, Some(2), &[2], 20)];
-        assert!(lone_leader(&learner_first).unwrap().contains("nodes 1 and 2 each lead"));
+        assert!(lone_leader_in(&learner_first).unwrap().contains("nodes 1 and 2 each lead"));
         let deposed = node(1, Some(1), &[1, 2, 3], 10);
         let successor = node(2, Some(2), &[1, 2, 3], 20);
-        assert_eq!(lone_leader(&[deposed, successor]), None);
+        assert_eq!(lone_leader_in(&[deposed, successor]), None);
     }
 
     #[test]
