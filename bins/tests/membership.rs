@@ -6,7 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::common::values::random_value;
-use crate::common::{Cluster, PATIENCE, code, eventually, now, patient, run, sleep_ms, stderr, stdout};
+use crate::common::{
+    Cluster, PATIENCE, code, eventually, free_ports, now, patient, run, sleep_ms, stderr, stdout,
+};
 use kv::client::{Client, Consistency, Writer};
 use kv::command::{KeyRange, Range};
 use serde_json::{Value, json};
@@ -501,4 +503,19 @@ fn commands_refuse_an_old_only_voter_beside_a_follower_of_the_real_leader() {
         let output = cluster.raftkv(&["member", "list"]);
         code(&output) == 2 && stderr(&output).contains("split brain: node 1 leads as the only voter")
     }));
+}
+
+#[test]
+fn an_only_voter_that_lists_only_itself_ignores_join() {
+    let mut cluster = Cluster::configured();
+    cluster.endpoints.truncate(1);
+    let (dir, client, peer) = (cluster.data_dir(1), cluster.endpoints[0].clone(), free_ports(1)[0]);
+    for join in [false, true] {
+        let member = format!("id = 1\npeer = \"127.0.0.1:{peer}\"\nclient = {client:?}");
+        let text = format!("id = 1\njoin = {join}\ndata_dir = {dir:?}\n[[members]]\n{member}\n");
+        std::fs::write(cluster.config(1), text).unwrap();
+        cluster.start(1);
+        cluster.wait_for_leader();
+        cluster.stop(1);
+    }
 }

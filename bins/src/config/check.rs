@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::core::NodeId;
+use raft::disk::RealDisk;
 
 use super::{
     Addresses, ConfigError, DiskLimits, Limits, NodeConfig, REQUEST_BYTES, TICK_MS, Timeouts, Tls,
@@ -10,6 +11,12 @@ use super::{
 };
 
 impl NodeConfig {
+    /// Such a member ignores `join`.
+    fn is_in_a_cluster(&self) -> bool {
+        raft::identity::load(&RealDisk, &self.data_dir)
+            .is_ok_and(|it| it.is_some_and(|it| it.cluster.is_some()))
+    }
+
     fn check_listen_addresses(&self) -> Result<(), ConfigError> {
         for (key, text, files) in [
             ("peer_listen", &self.peer_listen, &self.tls.peers),
@@ -76,7 +83,7 @@ impl NodeConfig {
                 "with --join or --initial-cluster-state existing, --initial-cluster must list a running member".into(),
             );
         }
-        if self.join && self.members.len() < 2 {
+        if self.join && self.members.len() < 2 && !self.is_in_a_cluster() {
             return wrong("to join a cluster, list at least one of its members beside this node".into());
         }
         self.check_timeouts()?;
