@@ -1,5 +1,6 @@
 //! Asks several nodes for their state at the same time.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd::proto::raftkvpb::ConditionRequest;
@@ -75,7 +76,7 @@ pub(crate) async fn refuse_two_clusters(global: &GlobalArgs) -> Result<(), Failu
     // Each endpoint has its own timeout, so that a slow one does not hide the others' answers.
     let ask_one = |endpoint| clock::timeout(&RealClock, IDENTITY_TIMEOUT, ask(&client, endpoint));
     let in_time = join_all(responsive.chunks(1).map(ask_one)).await.into_iter().filter_map(Result::ok);
-    match find_lone_leader(&Vec::from_iter(in_time.flatten()), global).await {
+    match find_split_brain(&Vec::from_iter(in_time.flatten()), global).await {
         Some(finding) => Err(Failure::NotDone(format!("{finding}. Nothing was done"))),
         None => Ok(()),
     }
@@ -124,11 +125,11 @@ fn is_on_other_side(alone: &NodeReport, other: &NodeReport) -> bool {
     }
 }
 
-/// Finds a leader that takes itself for the only voter, beside the rest of its cluster. Unlike a deposed leader, it never steps down.
+/// Finds a leader that has its own voters, beside the rest of its cluster. Unlike a deposed leader, it never steps down.
 ///
 /// A follower of another leader may also be a removed member that has missed an election. So that leader is asked too.
-pub(crate) async fn find_lone_leader(answers: &[Answer], global: &GlobalArgs) -> Option<String> {
-    if let Some(finding) = lone_leader_in(answers) {
+pub(crate) async fn find_split_brain(answers: &[Answer], global: &GlobalArgs) -> Option<String> {
+    if let Some(finding) = lone_leader_in(answers).or_else(|| two_leaders_in(answers)) {
         return Some(finding);
     }
     let alone = only_voter(answers)?;
@@ -159,13 +160,27 @@ async fn ask_member(id: u64, endpoint: &str, global: &GlobalArgs) -> Option<Node
     endpoints_of_one_cluster(&global, global.timeout).await.is_ok().then_some(report)
 }
 
-/// The part of [`find_lone_leader`] that asks nobody.
+/// Finds an only voter beside the rest of its cluster, as far as these answers show that.
 pub(super) fn lone_leader_in(answers: &[Answer]) -> Option<String> {
     let alone = only_voter(answers)?;
     let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
     let others: Vec<_> = reports.filter(|other| is_on_other_side(alone, other)).collect();
     let other = others.iter().find(|other| other.voters == [other.id]).or(others.first())?;
     Some(describe_split(alone, other))
+}
+
+/// Finds two leaders without a common voter. An old only voter may have added members since it came back.
+pub(super) fn two_leaders_in(answers: &[Answer]) -> Option<String> {
+    let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+    let leaders: Vec<_> = reports.filter(|report| report.role == RoleName::Leader).collect();
+    let voters = |of: &NodeReport| BTreeSet::from_iter(of.voters.iter().chain(&of.voters_outgoing).copied());
+    let mut pairs = leaders.iter().flat_map(|one| leaders.iter().map(move |other| (one, other)));
+    let (one, other) =
+        pairs.find(|(one, other)| one.id < other.id && voters(one).is_disjoint(&voters(other)))?;
+    Some(format!(
+        "split brain: nodes {} and {} both lead, and have no voter in common. `raftkv conflict` shows the writes that only one side has",
+        one.id, other.id
+    ))
 }
 
 fn only_voter(answers: &[Answer]) -> Option<&NodeReport> {

@@ -12,7 +12,7 @@ use raft::identity::ClusterId;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::commands::answers::{Answer, find_lone_leader, leader};
+use crate::commands::answers::{Answer, find_split_brain, leader};
 use crate::commands::condition::{self, Conditions};
 use crate::commands::diagnosis::{no_leader, nobody_answers, tls_error, tls_hint};
 use crate::commands::member::{Names, lease_json, lease_text};
@@ -46,7 +46,7 @@ pub(crate) async fn status(global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let fronts = if following.is_some() { fronts::reports(&answering, global).await } else { Vec::new() };
     let elsewhere: Vec<String> = others.iter().flat_map(|other| other.endpoints.clone()).collect();
     let without_row = silent_without_row(answers, members, &elsewhere);
-    let split_brain = find_lone_leader(answers, global).await;
+    let split_brain = find_split_brain(answers, global).await;
     if global.json {
         let mut all = json(answers, &releases, &conditions, &health, &names);
         all["cluster"] = condition::cluster_of(&conditions).map(|id| ClusterId(id).to_string()).into();
@@ -449,7 +449,7 @@ pub(crate) fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::answers::lone_leader_in;
+    use crate::commands::answers::{lone_leader_in, two_leaders_in};
 
     fn json(answers: &[Answer]) -> Value {
         super::json(
@@ -508,6 +508,20 @@ mod tests {
         let deposed = node(1, Some(1), &[1, 2, 3], 10);
         let successor = node(2, Some(2), &[1, 2, 3], 20);
         assert_eq!(lone_leader_in(&[deposed, successor]), None);
+    }
+
+    #[test]
+    fn two_leaders_are_a_split_brain_only_without_a_common_voter() {
+        let leader = |id, voters: &[u64], outgoing: &[u64]| {
+            let (voters, voters_outgoing) = (voters.to_vec(), outgoing.to_vec());
+            let report =
+                NodeReport { id, role: RoleName::Leader, voters, voters_outgoing, ..NodeReport::default() };
+            Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }
+        };
+        let beside_2_and_3 = |one| two_leaders_in(&[leader(2, &[2, 3], &[]), one]);
+        assert!(beside_2_and_3(leader(1, &[1, 5], &[])).unwrap().contains("nodes 1 and 2 both lead"));
+        assert_eq!(beside_2_and_3(leader(1, &[1, 2, 3], &[])), None);
+        assert_eq!(beside_2_and_3(leader(1, &[1, 5], &[1, 2, 3])), None);
     }
 
     #[test]
