@@ -538,4 +538,12 @@ fn a_member_without_its_source_is_reported_while_the_way_back_is_open() {
     }));
     let refusal = stderr(&cluster.raftkv(&["cut", "back"]));
     assert!(refusal.contains(&problem) && refusal.contains("restart it"), "{refusal}");
+
+    for id in 1..=3 {
+        cluster.stop(id);
+    }
+    cluster.start_all();
+    cluster.wait_for_leader();
+    let status = stdout(&cluster.raftkv(&["status"]));
+    assert!(status.contains("the source may lack them") && status.contains("restart it"), "{status}");
 }

@@ -23,19 +23,17 @@ pub(crate) async fn report(api: &Api) -> FollowReport {
             answer = follow.ask(None, Message::Report.encode()) => answer,
             () = api.sleep(TIMEOUT) => Err("the leader does not answer".to_owned()),
         };
+        let no_source = (!own.has_source && view.state.phase == Phase::Mirroring).then(|| {
+            let id = api.monitor().member_state().member;
+            format!("member {id} {NO_SOURCE}, which the way back needs; restart it with its own --source and --front")
+        });
         match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
             Ok(mut leaders) if leaders.turn >= own.turn => {
-                if !own.has_source && view.state.phase == Phase::Mirroring && leaders.phase == own.phase {
-                    leaders.problems.push(format!(
-                        "member {} {NO_SOURCE}, so `raftkv cut back` is refused; restart it with its own --source and --front, or \
-                         end the way back with `raftkv cut finish`",
-                        api.monitor().member_state().member
-                    ));
-                }
+                leaders.problems.extend(no_source.filter(|_| leaders.phase == own.phase));
                 return leaders;
             }
             Ok(_) => {}
-            Err(why) => own.problems.push(why),
+            Err(why) => own.problems.push(no_source.unwrap_or(why)),
         }
     }
     with_summary(own, &view, None)
@@ -90,6 +88,9 @@ fn with_summary(mut report: FollowReport, view: &FollowView, activity: Option<&s
             _ => format!("the source takes writes; this cluster follows it{behind}"),
         },
         Phase::Cutting(_) => "a switch to this cluster is under way".to_owned(),
+        Phase::Mirroring if report.contact.is_none() && !report.problems.is_empty() => {
+            "this cluster takes writes; the source may lack them".to_owned()
+        }
         Phase::Mirroring => {
             format!("this cluster takes writes; the source is kept current for the way back{behind}")
         }
