@@ -285,7 +285,10 @@ async fn replace(args: ReplaceArgs, global: &GlobalArgs) -> Result<ExitCode, Fai
         )));
     }
     let awaited = match view.role(new) {
-        Some(MemberRole::Voter) => None,
+        Some(MemberRole::Voter) => {
+            eprintln!("raftkv: member {} votes already, so this only removes member {}", new.0, old.0);
+            None
+        }
         // A dry run judges a member that is added already as it is now.
         Some(_) if args.change.dry_run => None,
         // The command waits for it, and then checks again.
