@@ -513,7 +513,8 @@ mod tests {
     #[test]
     fn two_leaders_are_a_split_brain_only_without_a_common_voter() {
         let leader = |id, voters: &[u64], outgoing: &[u64]| {
-            let (voters, voters_outgoing) = (voters.to_vec(), outgoing.to_vec());
+            let voters = voters.to_vec();
+            let voters_outgoing = outgoing.to_vec();
             let report =
                 NodeReport { id, role: RoleName::Leader, voters, voters_outgoing, ..NodeReport::default() };
             Answer { id: None, endpoint: format!("h:{id}"), report: Ok(report) }

@@ -69,7 +69,8 @@ fn an_address_is_taken_only_by_a_member_that_answers_and_has_not_moved() {
 #[test]
 fn a_learner_that_still_starts_does_not_speak_against_a_replacement_that_waits_for_it() {
     use kv::internal::health::{Health, Obstacle};
-    let (old, new) = (NodeId(2), NodeId(4));
+    let old = NodeId(2);
+    let new = NodeId(4);
     let mut view = view();
     view.membership.configuration.voters = [old].into();
     view.reports = Some([(old, Health::default()), (new, Obstacle::Starting.into())].into());

@@ -29,7 +29,9 @@ pub(crate) async fn report(api: &Api) -> FollowReport {
         });
         match answer.and_then(|answer| FollowReport::decode(answer).map_err(|error| error.to_string())) {
             Ok(mut leaders) if leaders.turn >= own.turn => {
-                leaders.problems.extend(no_source.filter(|_| leaders.phase == own.phase));
+                if leaders.phase == own.phase {
+                    leaders.problems.extend(no_source);
+                }
                 return leaders;
             }
             Ok(_) => {}
